@@ -8,15 +8,12 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from math import inf
-from typing import TypeVar
 
 from ..common.client_names import NAME_CHARS_MAX
 from .protocol.batches import CODECS
 from .protocol.wire import GROUP_NAME, IDEMPOTENCY_KEY, INDEX_NAME, PATTERN, STREAM_NAME
 
 INTEGER_MAX = 2**63 - 1
-
-T = TypeVar("T")
 
 
 def checked_stream(name: object) -> str:
@@ -62,12 +59,6 @@ def _checked_name(what: str, name: object) -> str:
     if not isinstance(name, str):
         raise TypeError(f"{what}: expected a name, got {type(name).__name__}")
     if not (GROUP_NAME if what == "group" else STREAM_NAME).fullmatch(name):
-        topic = name.removesuffix("@0")
-        if what == "stream" and GROUP_NAME.fullmatch(topic):
-            raise ValueError(
-                f"{what}: {name!r} is not a valid name: the first partition is named {topic!r},"
-                " like the whole topic"
-            )
         raise ValueError(
             f"{what}: {name!r} is not a valid name: use up to 249 letters, digits and . _ -"
         )
@@ -166,7 +157,7 @@ def checked_compression(compression: object) -> str | None:
     return compression
 
 
-def checked_items(name: str, value: object, kind: type[T]) -> list[T]:
+def checked_items[T](name: str, value: object, kind: type[T]) -> list[T]:
     """Return the items of `value` as a list; a single `kind` becomes a list of one."""
     items = [value] if isinstance(value, kind) else value
     if isinstance(items, Iterable) and not isinstance(items, str | bytes):

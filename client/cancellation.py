@@ -11,17 +11,17 @@ import sys
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from math import inf
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from .blocking.client_loop import ClientLoop
-
-Cleanup = TypeVar("Cleanup", bound=Callable[..., Coroutine[Any, Any, None]])
 
 GRACE_S = 5.0
 """Longest time that one cleanup continues in a cancelled scope; enough for a failover."""
 
 
-def shielded_cleanup(cleanup: Cleanup) -> Cleanup:
+def shielded_cleanup[Cleanup: Callable[..., Coroutine[Any, Any, None]]](
+    cleanup: Cleanup,
+) -> Cleanup:
     """Let a coroutine function continue for `GRACE_S` after its scope of anyio is cancelled.
 
     If it finishes, the caller is cancelled at its next `await`. asyncio's own cancellation still

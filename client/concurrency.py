@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from .errors import CuteError
 
 REQUESTS_MAX = 16
 """Maximum number of requests in flight for one step that covers many partitions."""
-
-T = TypeVar("T")
 
 
 async def run_together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
@@ -30,8 +28,10 @@ async def cancel_tasks(*tasks: asyncio.Future[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def for_each(items: Iterable[T], request: Callable[[T], Awaitable[object]]) -> None:
-    """Await `request` for each item, `REQUESTS_MAX` at a time, and raise the first failure.
+async def for_each[T](
+    items: Iterable[T], request: Callable[[T], Awaitable[object]], at_once: int = REQUESTS_MAX
+) -> None:
+    """Await `request` for each item, `at_once` at a time, and raise the first failure.
 
     A refusal in one partition does not keep the others from their turn. A retryable failure does,
     since each further request would probably wait for its timeout too.
@@ -49,7 +49,7 @@ async def for_each(items: Iterable[T], request: Callable[[T], Awaitable[object]]
                     pending.clear()
 
     if len(pending) > 1:
-        await run_together(send_pending() for _ in pending[:REQUESTS_MAX])
+        await run_together(send_pending() for _ in pending[:at_once])
     else:
         await send_pending()
     if failures:

@@ -20,7 +20,7 @@ import msgspec
 
 from ..common.headers import HeadersView
 from .errors import InvalidRequest, OffsetTrimmed, UnknownStream
-from .partitions import silence_partition_warning
+from .partitions import first_partition, stored_name
 
 if TYPE_CHECKING:
     from .async_client import AsyncClient
@@ -111,7 +111,8 @@ async def create_digest(
     """
     first = await _describe(log, stream)
     partitions = {}
-    for name in first.partitions or [stream]:
+    names = [stream] if "@" in stream else first.partitions or [stream]
+    for name in map(stored_name, names):
         info = await _describe(log, name)
         start = info.log_start_offset
         while name not in partitions:
@@ -120,7 +121,7 @@ async def create_digest(
                 partitions[name] = [each async for each in hashed]
             except OffsetTrimmed as trimmed:  # all that was hashed so far is gone too
                 start = trimmed.log_start_offset
-    return StreamDigest(1, stream, bool(first.config.get("immutable")), partitions)
+    return StreamDigest(1, stored_name(stream), bool(first.config.get("immutable")), partitions)
 
 
 async def check_digest(
@@ -222,8 +223,7 @@ def encode_records(records: Sequence[Record]) -> memoryview:
 
 async def _describe(log: AsyncClient, name: str) -> StreamInfo:
     """Return a partition's current state; later reads on any node are at least as fresh."""
-    silence_partition_warning(name)  # all partitions are read
-    await log.read_page(name, limit=1, until=0, consistency="linearizable")
+    await log.read_page(first_partition(name), limit=1, until=0, consistency="linearizable")
     info = await log.stream(name)
     if "compact" in str(info.config.get("cleanup.policy")):
         raise InvalidRequest(
@@ -235,7 +235,7 @@ async def _describe(log: AsyncClient, name: str) -> StreamInfo:
 
 async def _check_partition(
     log: AsyncClient, digest: StreamDigest, name: str, progress: Progress | None, coverage: Coverage
-) -> AsyncGenerator[Finding, None]:
+) -> AsyncGenerator[Finding]:
     left = deque(digest.partitions[name])
     try:
         info = await _describe(log, name)
@@ -244,7 +244,9 @@ async def _check_partition(
         return
     log_start = info.log_start_offset
     if name == digest.stream:
-        coverage.other_partitions = [it for it in info.partitions if it not in digest.partitions]
+        coverage.other_partitions = [
+            it for it in info.partitions if stored_name(it) not in digest.partitions
+        ]
     if left and (earlier := range(log_start, min(left[0].start, info.high_watermark))):
         coverage.earlier_offsets[name] = earlier
     while left and left[0].end <= info.high_watermark:
@@ -278,12 +280,14 @@ async def _hash_ranges(
     ranges: Sequence[range],
     progress: Progress | None,
     coverage: Coverage | None = None,
-) -> AsyncGenerator[RangeDigest, None]:
+) -> AsyncGenerator[RangeDigest]:
     """Yield the digest of each of the consecutive `ranges`. Raises OffsetTrimmed, UnknownStream."""
     if not ranges:
         return
     left, hasher, last_time = deque(ranges), sha256(), None
-    pages = log.read_pages(info.name, ranges[0].start, ranges[-1].stop, append_time=True)
+    pages = log.read_pages(
+        first_partition(info.name), ranges[0].start, ranges[-1].stop, append_time=True
+    )
     async with aclosing(pages):
         async for page in pages:
             if page.stream_id != info.id:

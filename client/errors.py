@@ -3,6 +3,7 @@
     CuteError
     ├── Refused                    certainly not written, now or later
     │   ├── InvalidRequest         400: names the field, the expected and the actual value
+    │   │   └── PartitionRequired  the call cannot cover a whole topic: `partitions`
     │   ├── Unauthenticated        401
     │   ├── Forbidden              403
     │   ├── UnknownStream          404, or 410 if another stream took its name: `replaced_by`
@@ -120,6 +121,23 @@ class Refused(CuteError):
 
 class InvalidRequest(Refused):
     code = "invalid_request"
+
+
+class PartitionRequired(InvalidRequest):
+    """The call names a topic, but cannot cover all its partitions: name one, such as `orders@0`."""
+
+    code = "partition_required"
+
+    @property
+    def stream(self) -> str:
+        """Name of the topic."""
+        return str(self.facts.get("stream", ""))
+
+    @property
+    def partitions(self) -> list[str]:
+        """Names of the topic's partitions, in order."""
+        names = self.facts.get("partitions")
+        return [*names] if isinstance(names, list) else []
 
 
 class Unauthenticated(Refused):
@@ -358,6 +376,7 @@ REFUSALS: Mapping[str, type[Refused]] = {
     refusal.code: refusal
     for refusal in (
         InvalidRequest,
+        PartitionRequired,
         Unauthenticated,
         Forbidden,
         UnknownStream,

@@ -22,7 +22,7 @@ from .record import Record
 T = TypeVar("T")
 
 
-class _Generator(AsyncGenerator[T, None]):
+class _Generator(AsyncGenerator[T]):
     """Base class that implements the rest of the async generator protocol for subclasses that
     define `__anext__` and `aclose`.
     """
@@ -42,7 +42,7 @@ class ResumablePages(_Generator[T]):
     call. After a retryable error the next call resumes; any other error is raised by every call.
     """
 
-    def __init__(self, resume: Callable[[], AsyncGenerator[T, None]]) -> None:
+    def __init__(self, resume: Callable[[], AsyncGenerator[T]]) -> None:
         """Wrap `resume`, a function that returns a new generator starting at the first page that
         has not been yielded yet.
         """
@@ -119,7 +119,7 @@ class _CancelWhenDropped:
                 self._task.get_loop().call_soon_threadsafe(self._task.cancel)
 
 
-async def _next_page(pages: AsyncGenerator[T, None]) -> T | None:
+async def _next_page[T](pages: AsyncGenerator[T]) -> T | None:
     return await anext(pages, None)
 
 
@@ -137,7 +137,7 @@ def mark_retrieved(task: asyncio.Future[Any]) -> None:
 
 
 class _RecordIterator(_Generator[Record]):
-    def __init__(self, pages: AsyncGenerator[Page | SearchPage | LogPage, None]) -> None:
+    def __init__(self, pages: AsyncGenerator[Page | SearchPage | LogPage]) -> None:
         self._pages = pages
         self._unread: Iterator[Record] = iter(())
 
@@ -154,8 +154,8 @@ class _RecordIterator(_Generator[Record]):
 
 
 def each_record(
-    pages: AsyncGenerator[Page | SearchPage | LogPage, None],
-) -> AsyncGenerator[Record, None]:
+    pages: AsyncGenerator[Page | SearchPage | LogPage],
+) -> AsyncGenerator[Record]:
     """Return an iterator of the records of all pages, which resumes if `pages` does.
 
     Closing it closes `pages`.

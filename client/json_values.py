@@ -115,9 +115,8 @@ def _pydantic_decoder(kind: Any) -> Callable[[bytes | str], Any]:
         from .written_names import accepting_written_names
 
         adapter = TypeAdapter(kind)
-        if _contains_struct(kind):
-            return accepting_written_names(adapter.core_schema, partial(_with_structs, kind))
-        return accepting_written_names(adapter.core_schema, adapter.validate_json)
+        validate = partial(_with_structs, kind) if _contains_struct(kind) else adapter.validate_json
+        return accepting_written_names(adapter.core_schema, validate, to_json)
 
 
 def _convert_json(kind: Any, value: Any) -> object:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from .native import thread_rlock
 from .platforms import register_at_fork
-
-T = TypeVar("T")
 
 
 def import_lock() -> threading.RLock:
@@ -33,12 +31,8 @@ importing: Final = import_lock()
 """The lock for imports on a client's thread. Code on a calling thread needs one of its own."""
 
 
-class LazyAttribute(Generic[T]):
-    """A `functools.cached_property` without its lock.
-
-    In Python 3.11 all instances share that lock. If the client's thread holds it during a fork, the
-    child waits for it forever. Here two threads may both compute a value; the first one is kept.
-    """
+class LazyAttribute[T]:
+    """Like `functools.cached_property`, but two threads that compute a value both get the first."""
 
     def __init__(self, compute: Callable[[Any], T]) -> None:
         self._compute = compute

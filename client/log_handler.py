@@ -31,7 +31,8 @@ from .forks import after_fork, notice_fork
 from .json_values import to_json
 from .lazy import LazyAttribute
 from .native import thread_id, unpatched_attribute
-from .producer.producer import BatchingProducer, ProducerConfig
+from .producer.config import ProducerConfig
+from .producer.producer import BatchingProducer
 from .record import Record
 from .sync_client import Client
 from .sync_producer import SyncProducer
@@ -178,7 +179,7 @@ class LogHandler(logging.Handler):
         buffer_bytes: int = 8 * 1024 * 1024,
         json: bool = False,
         service: str | None = None,
-        create: bool = False,
+        create: bool = True,
         wait: bool = False,
         process_hooks: bool = True,
         application_name: str | None = None,
@@ -187,8 +188,8 @@ class LogHandler(logging.Handler):
 
         With `json` or a `service`, values are JSON objects: time, level, logger, service, message,
         any exception, the ids of the current OpenTelemetry span, and the fields of `extra`. The
-        default service is `$OTEL_SERVICE_NAME`. With `create`, a missing stream is created, with
-        `compression.type=zstd`.
+        default service is `$OTEL_SERVICE_NAME`. A missing stream is created, with
+        `compression.type=zstd`; with `create=False`, its records are lost instead.
 
         With `wait`, a logging call returns when its record is acknowledged, so that a killed
         process loses nothing. After 10 s without a response, calls stop waiting until there is one.

@@ -62,12 +62,33 @@ def thread_rlock() -> threading.RLock:
     return _thread.RLock() if threads_are_greenlets() else threading.RLock()
 
 
-def start_thread(target: Callable[[], object]) -> None:
-    """Run `target` on a real daemon thread, which under gevent `threading` does not know."""
+def start_thread(target: Callable[[], object]) -> threading.Thread | None:
+    """Run `target` on a real daemon thread, and return that thread. Return None under gevent, where
+    `threading` does not know it.
+    """
     if threads_are_greenlets():
         unpatched_attribute("_thread", "start_new_thread")(target, ())
-    else:
-        threading.Thread(target=target, name="cute-client-helper", daemon=True).start()
+        return None
+    thread = threading.Thread(target=target, name="cute-client-helper", daemon=True)
+    thread.start()
+    return thread
+
+
+class EndingThreads:
+    """Threads that may still run for a moment after they have delivered their results.
+
+    Only one thread may add to them.
+    """
+
+    def __init__(self) -> None:
+        self._threads: list[threading.Thread] = []
+
+    def add(self, thread: threading.Thread | None) -> None:
+        if thread is not None:
+            self._threads = [*self.alive(), thread]
+
+    def alive(self) -> list[threading.Thread]:
+        return [thread for thread in self._threads if thread.is_alive()]
 
 
 def deliver_directly(callback: Callable[[], object]) -> None:

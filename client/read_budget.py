@@ -3,6 +3,9 @@
 Each partition may always decode its *share* of the budget, so no backlog holds up another
 partition. The rest of the budget is *spare*: a partition borrows from it to decode more at once,
 and waits for it only if even its smallest piece exceeds its share, as a large record does.
+
+A partition's rate is what it has in flight for each round trip. That amount is therefore divided
+among the partitions that are behind, never among all: see `turn_records` and `lend_credit`.
 """
 
 from __future__ import annotations
@@ -23,6 +26,12 @@ _BORROWED_BYTES_MAX = MiB
 """Largest amount that a partition borrows without need."""
 _REQUEST_BYTES_MIN = 32 * KiB
 _REQUEST_BYTES_MAX = MiB
+PAGE_RECORDS_MAX = 10_000
+"""Largest `limit` of a read that a node accepts."""
+_TURN_RECORDS = 40_000
+"""Records that the busy partitions together ask for in one turn each."""
+_TURN_RECORDS_MIN = 500
+"""Smallest page of a turn; enough to be served as stored batches."""
 
 
 class ReadBudget:
@@ -34,7 +43,16 @@ class ReadBudget:
         self._shared_bytes = bytes_max - self._spare_max
         self._polled_max = bytes_max // 2
         self._pushed_max = bytes_max // 8
+        self._lent_max = bytes_max // 4
         self._partitions = 0
+        self._requesters = 0
+        """Number of partitions that have a `request_turn`, or wait for one."""
+        self._polled_pages = 0
+        """Number of undecoded pages that were requested in a `request_turn`."""
+        self._lent_bytes = 0
+        """Credit that subscriptions have beyond `request_bytes`."""
+        self.is_credit_wanted = False
+        """True if a loan was refused, and none has been returned since."""
         self._borrowed_bytes = 0
         self._polled_bytes = 0
         """Size of the undecoded pages that were requested in a `request_turn`."""
@@ -61,6 +79,33 @@ class ReadBudget:
         return max(_REQUEST_BYTES_MIN, min(self.share_bytes // 2, _REQUEST_BYTES_MAX))
 
     @property
+    def busy_partitions(self) -> int:
+        """Number of partitions whose catch-ups are interleaved; at least 1."""
+        return max(1, self._requesters + self._polled_pages)
+
+    @property
+    def turn_records(self) -> int:
+        """Records that a partition may ask for in its turn: the fewer, the more others wait."""
+        return max(_TURN_RECORDS_MIN, min(_TURN_RECORDS // self.busy_partitions, PAGE_RECORDS_MAX))
+
+    @property
+    def has_credit_for_busy(self) -> bool:
+        """True if each busy partition could get a loan, were it to subscribe."""
+        return self._lent_bytes + self.busy_partitions * _REQUEST_BYTES_MAX <= self._lent_max
+
+    def lend_credit(self, size: int) -> bool:
+        """Return whether a subscription may have `size` more bytes, until `return_credit`."""
+        if self._lent_bytes + size > self._lent_max:
+            self.is_credit_wanted = True
+            return False
+        self._lent_bytes += size
+        return True
+
+    def return_credit(self, size: int) -> None:
+        self._lent_bytes -= size
+        self.is_credit_wanted = False
+
+    @property
     def allows_prefetch(self) -> bool:
         """True if a partition may have its next page pushed before it has decoded the last."""
         return self._pushed_bytes <= self._pushed_max
@@ -72,7 +117,9 @@ class ReadBudget:
         return self.share_bytes + min(spare, _BORROWED_BYTES_MAX)
 
     def charge(self, *, borrowed: int = 0, polled: int = 0, pushed: int = 0) -> None:
-        """Add to the bytes in use; negative numbers release them."""
+        """Add to the bytes in use; negative numbers release them. `polled` is one whole page."""
+        if polled:
+            self._polled_pages += 1 if polled > 0 else -1
         self._borrowed_bytes += borrowed
         self._polled_bytes += polled
         self._pushed_bytes += pushed
@@ -92,12 +139,16 @@ class ReadBudget:
     @asynccontextmanager
     async def request_turn(self) -> AsyncIterator[None]:
         """Wait until a page may be requested. The request must not wait for new records."""
-        async with self._requests:
-            while self._polled_bytes > self._polled_max:
-                await self._wait_for_release()
-            if self._borrowed_bytes > self._spare_max:
-                await self.wait_for_spare()
-            yield
+        self._requesters += 1
+        try:
+            async with self._requests:
+                while self._polled_bytes > self._polled_max:
+                    await self._wait_for_release()
+                if self._borrowed_bytes > self._spare_max:
+                    await self.wait_for_spare()
+                yield
+        finally:
+            self._requesters -= 1
 
     async def _wait_for_release(self) -> None:
         self._released.clear()
@@ -112,7 +163,7 @@ class PageDecoder:
 
     def __init__(self, budget: ReadBudget | None = None) -> None:
         self.budget = budget
-        self._has_turn = False
+        self.has_turn = False
         self._stored: StoredPage | None = None
         self._polled_bytes = 0
         self._pushed_bytes = 0
@@ -127,18 +178,18 @@ class PageDecoder:
         """Hold a `request_turn` of the budget, whose limit then covers the page of the block."""
         assert self.budget is not None
         async with self.budget.request_turn():
-            self._has_turn = True
+            self.has_turn = True
             try:
                 yield
             finally:
-                self._has_turn = False
+                self.has_turn = False
 
     def begin(self, stored: StoredPage) -> None:
         """Take a page from a node, in place of the rest of an earlier one."""
         self.drop_rest()
         self._stored = stored
         if self.budget is not None:
-            if self._has_turn:
+            if self.has_turn:
                 self._polled_bytes = stored.batches.stored_bytes
             else:
                 self._pushed_bytes = stored.batches.stored_bytes

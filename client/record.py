@@ -4,26 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
-from functools import cache
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, overload
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
 from ..common.headers import HeaderList, HeadersView, merge_headers, to_mapping, to_pairs
-from ..common.moments import due_header, due_ms, is_ambiguous_number, moment_ms
+from ..common.moments import due_header, due_ms, moment_ms
+from ..common.timestamp_units import timestamp_unit_error
 from .json_values import json_decoder, to_json
-from .loggers import get_logger
 
-T = TypeVar("T")
 Data: TypeAlias = bytes | bytearray | memoryview | str
 """A key or value to send; a str is sent as UTF-8."""
 MaybeNone: TypeAlias = Any
 """Used in place of None in the type of a field that is usually set, so that type checkers do not
 require a None check. Typeshed uses the same technique.
 """
-
-_log = get_logger(__name__)
 
 
 class _NoHeaders(dict[str, str]):
@@ -46,6 +42,15 @@ NO_HEADERS: Mapping[str, str] = _NoHeaders()
 TIMESTAMP_MAX = 2**63 - 1
 
 
+class _Milliseconds(int):
+    """A timestamp that is known to be in ms, although its size suggests another unit."""
+
+
+def known_ms(timestamp: int) -> int:
+    """Return a copied or parsed timestamp in a form whose unit `build_record` does not doubt."""
+    return timestamp if timestamp_unit_error(timestamp) is None else _Milliseconds(timestamp)
+
+
 class _RecordFields(msgspec.Struct, frozen=True, gc=False):
     """The fields of a `Record`.
 
@@ -64,7 +69,7 @@ class _RecordFields(msgspec.Struct, frozen=True, gc=False):
     """Number of the record in its stream; None unless the record was read."""
     header_list: HeaderList | None = None
     stream: str | MaybeNone = None
-    """Name of the record's stream or partition, from the global order or a topic's search."""
+    """Name of the record's stream or partition, if it was read from a topic or a pattern."""
     index: int | MaybeNone = None
     """Raft index of the entry that appended it, if it was read from the global order. An entry may
     have many records.
@@ -121,7 +126,7 @@ class Record(_RecordFields, frozen=True, gc=False):
         return build_record(json=value, key=key, headers=headers, timestamp=timestamp)
 
     @overload
-    def json(self, kind: type[T]) -> T: ...
+    def json[T](self, kind: type[T]) -> T: ...
     @overload
     def json(self, kind: object = ...) -> Any: ...
     def json(self, kind: Any = Any) -> Any:
@@ -169,7 +174,8 @@ def build_record(
     """Return the arguments as a checked `Record`; a str becomes its UTF-8 bytes.
 
     Raises TypeError for a wrong type; ValueError for a `Record` together with `key`, `headers` or
-    `timestamp`, and for a timestamp out of range.
+    `timestamp`, and for a timestamp that is out of range or seems to be in another unit than ms. A
+    record that was read keeps any timestamp.
     """
     is_copy = False
     if value is UNSET or json is not UNSET:
@@ -188,7 +194,7 @@ def build_record(
         value=_to_bytes("value", value),
         key=_to_bytes("key", key),
         headers=_checked_headers(headers, is_copy=is_copy) if headers else NO_HEADERS,
-        timestamp=_checked_timestamp(timestamp) if timestamp is not None else None,
+        timestamp=None if timestamp is None else _checked_timestamp(timestamp, is_copy=is_copy),
     )
 
 
@@ -273,7 +279,7 @@ def _checked_headers(headers: object, *, is_copy: bool) -> Mapping[str, str]:
     # Convert subclasses to plain str: the packer refuses them.
     checked = {str.__str__(name): str.__str__(text) for name, text in headers.items()}
     if not is_copy and (name := due_header(checked)) is not None:
-        checked[name] = str(_due_ms(checked))  # older nodes understand only ms
+        checked[name] = str(_due_ms(checked))  # one form, so that a retry has the same digest
     return checked
 
 
@@ -286,20 +292,13 @@ def _due_ms(headers: Mapping[str, str]) -> int:
         raise ValueError(f"headers: {name}: {error}") from error
 
 
-def _checked_timestamp(timestamp: object) -> int:
+def _checked_timestamp(timestamp: object, *, is_copy: bool) -> int:
     ms = moment_ms("timestamp", timestamp)
     if not 0 <= ms <= TIMESTAMP_MAX:
         raise ValueError(f"timestamp: {timestamp} is not between 0 and 2**63 - 1 ms")
-    if is_ambiguous_number(ms):
-        _warn_of_seconds()
-    return ms
-
-
-@cache
-def _warn_of_seconds() -> None:
-    """Warn about a timestamp that does not seem to be in ms. The warning is logged only once, since
-    a program that sends one such timestamp usually sends many.
-    """
-    _log.warning(
-        "timestamp: a record is dated early 1970 or after 9999; expected ms since the epoch"
-    )
+    if (error := timestamp_unit_error(ms)) is None:
+        return ms
+    is_number = isinstance(timestamp, int) or str(timestamp).strip().isdigit()
+    if is_number and not (is_copy or isinstance(timestamp, _Milliseconds)):
+        raise ValueError(f"timestamp: {error}")
+    return _Milliseconds(ms)  # the record may be checked again

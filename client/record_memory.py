@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from .record import Record
 
@@ -16,7 +16,6 @@ RECORD_BYTES = 200
 HEADER_BYTES = 250
 """Memory of a header beyond its name and value."""
 
-C = TypeVar("C", bound=list[Any] | dict[Any, Any])
 
 _headers_of = attrgetter("headers")
 
@@ -35,8 +34,20 @@ def prefix_within(records: Sequence[Record], memory_max: int) -> int:
     return bisect_right([*accumulate(map(_record_memory, records))], memory_max)
 
 
+def split_by_memory(records: list[Record], memory_max: int) -> list[tuple[list[Record], int]]:
+    """Return pieces of `records` with their memory. Only a single record exceeds `memory_max`."""
+    totals = [0, *accumulate(map(_record_memory, records))]
+    pieces = []
+    start = 0
+    while start < len(records):
+        end = max(start + 1, bisect_right(totals, totals[start] + memory_max) - 1)
+        pieces.append((records[start:end], totals[end] - totals[start]))
+        start = end
+    return pieces
+
+
 @contextmanager
-def emptied_on_failure(items: C) -> Iterator[C]:
+def emptied_on_failure[C: list[Any] | dict[Any, Any]](items: C) -> Iterator[C]:
     """Empty a collection of records or jobs if the block raises, since the traceback keeps it."""
     try:
         yield items

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from inspect import signature
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, TypeVar
 
-P = ParamSpec("P")
 S = TypeVar("S")
 T = TypeVar("T")
 
 
-def same_parameters_as(
+def same_parameters_as[**P](
     model: Callable[Concatenate[Any, P], object],
 ) -> Callable[[Callable[Concatenate[S, ...], T]], Callable[Concatenate[S, P], T]]:
     """Declare that a method passes all its arguments on to `model`.
@@ -20,7 +19,7 @@ def same_parameters_as(
     and `**options`, and its docstring if the method has none of its own.
     """
 
-    def declare(method: Callable[Concatenate[S, ...], T]) -> Callable[Concatenate[S, P], T]:
+    def declare[T, S](method: Callable[Concatenate[S, ...], T]) -> Callable[Concatenate[S, P], T]:
         returned = signature(method).return_annotation
         method.__signature__ = signature(model).replace(return_annotation=returned)  # type: ignore[attr-defined]
         method.__doc__ = method.__doc__ or model.__doc__

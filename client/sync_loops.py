@@ -9,7 +9,7 @@ from datetime import timedelta
 from functools import partial
 from operator import attrgetter, length_hint
 from types import TracebackType
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from .blocking.guarded_exit import guarded_exit
 from .blocking.loop_thread import LoopThread
@@ -22,17 +22,15 @@ from .work.job import Job
 from .work.runner import Runner
 from .work.worker import Worker
 
-T = TypeVar("T")
-
 
 class _Pages(NamedTuple):
     """An asynchronous iterator of pages, and the thread on which it runs."""
 
     thread: LoopThread
-    source: AsyncGenerator[Any, None]
+    source: AsyncGenerator[Any]
 
 
-class SyncIterator(Generic[T]):
+class SyncIterator[T]:
     """An iterator that any thread may close: a loop over it ends, also one that is waiting.
 
     After an interrupt or a retryable error it resumes where it was. Any other error is raised again
@@ -80,15 +78,15 @@ class SyncIterator(Generic[T]):
         self._pages.thread.submit(self._pages.source.aclose())
 
 
-def each_page(thread: LoopThread, pages: AsyncGenerator[T, None]) -> SyncIterator[T]:
+def each_page[T](thread: LoopThread, pages: AsyncGenerator[T]) -> SyncIterator[T]:
     return SyncIterator(_Pages(thread, pages), lambda page: [page])
 
 
-def each_record(thread: LoopThread, pages: AsyncGenerator[Any, None]) -> SyncIterator[Record]:
+def each_record(thread: LoopThread, pages: AsyncGenerator[Any]) -> SyncIterator[Record]:
     return SyncIterator(_Pages(thread, pages), attrgetter("records"))
 
 
-class _SyncLoop(Generic[T]):
+class _SyncLoop[T]:
     """Base class that provides blocking `with` and `for` over an asynchronous consumer or worker,
     which runs on the client's thread.
     """
@@ -217,8 +215,8 @@ class SyncWorker(_SyncLoop[Job]):
         `stop` and `until_empty` stop it. So do SIGTERM and Ctrl-C if this is the main thread; their
         previous handlers are restored afterwards. Running jobs then get `grace` seconds, or until
         the next Ctrl-C. Those that take longer are released, and the attempt does not count. If a
-        worker with `until_empty` is stopped early, the call logs a warning and returns, and
-        `is_exhausted` is false.
+        signal stops a worker with `until_empty` early, the call then raises SystemExit with the
+        code 128 plus the signal's number. After `stop` it returns, and `is_exhausted` is false.
 
         A job that exceeds `time_limit` seconds fails, and stops the worker in the same way. The
         call then raises TimeoutError, with the stack of the job's thread. If other handlers were
@@ -230,8 +228,10 @@ class SyncWorker(_SyncLoop[Job]):
         `os._exit`, because a normal exit waits for the thread pools and child processes in which
         the handler may hang.
         """
-        Runner(self, handler, threads, time_limit, grace).run()
-        self._worker._warn_if_stopped_early()
+        runner = Runner(self, handler, threads, time_limit, grace)
+        runner.run()
+        if runner.stop_signal and self._worker._until_empty and not self.is_exhausted:
+            raise SystemExit(128 + runner.stop_signal)
 
     def _always_prefetch(self) -> None:
         self._worker._always_prefetches = True

@@ -17,10 +17,10 @@ from msgspec import UNSET, UnsetType
 from .blocking.loop_thread import LoopThread
 from .blocking.process_end import process_end
 from .blocking.sent_future import SentFuture
-from .errors import ClientUnusable, CuteError
+from .errors import ClientUnusable
 from .forks import notice_fork, same_process
 from .producer.bulk import Bulk, listed_values
-from .producer.producer import BatchingProducer, add_failure, sized_row
+from .producer.producer import BatchingProducer, BlockExit, sized_row
 from .protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
 from .record import Data, Record, build_record
 
@@ -35,7 +35,7 @@ class SyncProducer:
     inspected. A script that ends without closing the producer sends what is left, for 10 s at most,
     and logs how many records are not known to be written. Futures are those of
     `concurrent.futures`. A producer that is no longer referenced sends its records, logs the
-    failures that were never inspected, and closes itself.
+    failures that were never inspected, and closes itself; closing the client raises the first.
 
     Records linger in the calling thread and go to the event loop many at a time, because a thread
     switch costs more than all the rest.
@@ -256,7 +256,7 @@ class SyncProducer:
     def flush(self) -> None:
         """Send all accepted records and wait for their outcomes.
 
-        Failures are not raised here, but by the records' futures and by `close`.
+        Raises the first failure whose future was never inspected, as `BatchingProducer.flush` does.
         """
         notice_fork()
         self._thread.run(self._flush())
@@ -285,12 +285,8 @@ class SyncProducer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        try:
+        with BlockExit(error, trace):
             self.close()
-        except CuteError as failure:
-            if error is None:
-                raise
-            add_failure(error, trace, failure)
 
 
 def _refuse(row: RecordRow | bytes, size: int, outcome: SentFuture[int]) -> None:

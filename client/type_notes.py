@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from ..common.type_mismatch import TypeMismatch
 from ..common.where import first_name
 from .loggers import get_logger
-
-T = TypeVar("T")
 
 _log = get_logger(__name__)
 _WARNED_MAX = 1000
@@ -38,7 +36,7 @@ class TypeNotes:
             self.has_remedy |= mismatch.instead is not None
             _log.warning("in %s, %s", streams, mismatch.detail)
 
-    def reporting(self, decode: Callable[[Any], T]) -> Callable[[Any], T]:
+    def reporting[T](self, decode: Callable[[Any], T]) -> Callable[[Any], T]:
         """Return a decoder of one stream's pages that also reports their mismatches."""
 
         def decode_and_report(body: Any) -> T:

@@ -3,25 +3,22 @@
 `json=` writes serialization aliases, and pydantic reads validation aliases. Where they differ, a
 field would silently get its default. So its value is copied to the accepted name in the JSON, which
 the model's own validator then gets. The type's core schema says where such fields are.
+If a value cannot be passed on in that way, reading raises an error.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import Raw
 
-from .loggers import get_logger
-
 Schema: TypeAlias = Mapping[str, Any]
 Validate: TypeAlias = Callable[[bytes | str], Any]
-
-_log = get_logger(__name__)
+Encode: TypeAlias = Callable[[object], bytes]
 
 _WITH_FIELDS = ("model-fields", "dataclass-args", "typed-dict")
 _ALTERNATIVES = ("schema", "json_schema", "lax_schema", "choices", "steps")
@@ -35,39 +32,77 @@ _members = msgspec.json.Decoder(dict[str, Raw]).decode
 _items = msgspec.json.Decoder(list[Raw]).decode
 
 
-def accepting_written_names(schema: Schema, validate: Validate) -> Validate:
+def accepting_written_names(schema: Schema, validate: Validate, encode: Encode) -> Validate:
     """Return `validate`, extended to the names under which the fields of `schema` are written.
 
-    JSON that `validate` accepts never raises an error. A field that stays unread logs a warning.
+    The result raises ValueError if a field's written value would be lost: `encode` shows what
+    the validated value has kept.
     """
     renamer = _Renamer(schema)
-    if not renamer.renamable:
+    if not renamer.misnamed:
         return validate
 
-    def validate_renamed(data: bytes | str) -> Any:
-        renamed: list[_Field] = []
-        try:
-            copied = renamer.rename(data, renamed, keeps_written=True)
-        except Exception:  # pydantic accepts more, such as NaN
-            value = validate(data)
-            for field in renamer.renamable:
-                _warn_once(field.label, field.written)
-            return value
-        if renamed:
-            with suppress(Exception):  # a program's validator may raise anything for a new value
-                return validate(copied)
-        try:
-            value = validate(data)
-        except ValueError:
-            if not renamed:
-                raise
-            # The model may forbid extra names.
-            return validate(renamer.rename(data, [], keeps_written=False))
-        for field in renamed:
-            _warn_once(field.label, field.written)
+    def if_complete(value: Any, data: bytes | str, unread: list[_Field]) -> Any:
+        for field in unread:
+            if not _is_written_back(value, data, field.written, encode):
+                raise _unreadable(field)
         return value
 
+    def validate_renamed(data: bytes | str) -> Any:
+        found = _Findings([], [])
+        try:
+            copied = renamer.rename(data, found, keeps_written=True)
+        except msgspec.DecodeError, UnicodeError:  # pydantic accepts more, such as NaN
+            text = data if isinstance(data, str) else data.decode(errors="replace")
+            unread = [field for field in renamer.misnamed if f'"{field.written}"' in text]
+            return if_complete(validate(data), data, unread)
+        if not found.renamed:
+            return if_complete(validate(data), data, found.unread)
+        try:
+            value = validate(copied)
+        except Exception:  # a program's validator may raise anything for a new value
+            try:
+                value = validate(data)
+            except ValueError:  # the model may forbid extra names
+                value = validate(renamer.rename(data, _Findings([], []), keeps_written=False))
+            else:
+                found.unread.extend(found.renamed)
+        return if_complete(value, data, found.unread)
+
     return validate_renamed
+
+
+def _is_written_back(value: Any, data: bytes | str, name: str, encode: Encode) -> bool:
+    """Return whether `value` writes what `data` has under `name`; a validator may have read it."""
+    try:
+        return _values_named(name, encode(value)) == _values_named(name, data)
+    except TypeError, ValueError:
+        return False
+
+
+def _values_named(name: str, data: bytes | str) -> list[object]:
+    values = []
+
+    def collect(members: dict[str, object]) -> object:
+        if name in members:
+            values.append(members[name])
+        return members
+
+    json.loads(data, object_hook=collect)
+    return values
+
+
+def _unreadable(field: _Field) -> ValueError:
+    return ValueError(
+        f"{field.label} is written as {field.written!r}, but its value cannot be read from that"
+        " name: use one alias for both directions, and a value that the field accepts"
+    )
+
+
+class _Findings(NamedTuple):
+    renamed: list[_Field]
+    unread: list[_Field]
+    """The fields whose written value could not be copied to an accepted name."""
 
 
 @dataclass(slots=True)
@@ -80,6 +115,16 @@ class _Field:
     target: str | None = None
     """The name to which the written value is copied; None if that is needless or ambiguous."""
     forbids_extra: bool = False
+    sources: set[str | int] | None = None
+    """If it is ambiguous, the names from which it can be read without taking another's value."""
+
+    def is_unread_in(self, members: Mapping[str, Raw]) -> bool:
+        """Return whether an object has the written name, but none from which it can be read."""
+        if self.written not in members:
+            return False
+        if self.sources is not None:
+            return self.sources.isdisjoint(members)
+        return bool(self.target) and not any(path[0] in members for path in self.paths)
 
 
 class _Renamer:
@@ -94,10 +139,12 @@ class _Renamer:
         self._sees_input = False
         """True if the program's own code gets unvalidated input, and may read written names."""
         self._collect(root, {})
-        self.renamable = [f for each in self._fields.values() for f in each.values() if f.target]
+        fields = [field for each in self._fields.values() for field in each.values()]
+        self.misnamed = [field for field in fields if field.target or field.sources is not None]
+        """The fields that are written under a name which they do not accept."""
 
-    def rename(self, data: bytes | str, renamed: list[_Field], *, keeps_written: bool) -> bytes:
-        """Return the JSON with the accepted names, and add those fields to `renamed`."""
+    def rename(self, data: bytes | str, found: _Findings, *, keeps_written: bool) -> bytes:
+        """Return the JSON with the accepted names, and add the fields concerned to `found`."""
 
         def walk(value: Raw, schemas: list[Schema]) -> object:
             first = memoryview(value)[0]
@@ -114,8 +161,8 @@ class _Renamer:
             models = [self._fields[id(each)] for each in choices if id(each) in self._fields]
             inner = [each for choice in choices for each in _children(choice, "values_schema")]
             if inner:  # a mapping, which must not get more keys
-                for unread in (f for each in models for f in each.values() if f.target):
-                    _warn_once(unread.label, unread.written)
+                candidates = (field for each in models for field in each.values())
+                found.unread.extend(field for field in candidates if field.is_unread_in(members))
                 return {name: walk(each, inner) for name, each in members.items()}
             extras = [each for choice in choices for each in _children(choice, "extras_schema")]
             closest = self._closest(models, members)
@@ -123,9 +170,9 @@ class _Renamer:
             for name, member in members.items():
                 fields = [each[name] for each in closest if name in each]
                 result[name] = walk(member, [each.schema for each in fields] or extras)
-                if field := _field_to_rename(fields, members):
+                if field := _field_to_rename(fields, members, found):
                     result[str(field.target)] = result[name]
-                    renamed.append(field)
+                    found.renamed.append(field)
                     if not keeps_written or (field.forbids_extra and not self._sees_input):
                         del result[name]
             return result
@@ -178,17 +225,22 @@ class _Renamer:
             self._collect(each, config)
 
 
-def _field_to_rename(fields: list[_Field], members: Mapping[str, Raw]) -> _Field | None:
-    """Choose among the fields that a union's models write under one name; warn of the others.
+def _field_to_rename(
+    fields: list[_Field], members: Mapping[str, Raw], found: _Findings
+) -> _Field | None:
+    """Choose among the fields that a union's models write under one name.
 
-    Return None if one of them needs no other name.
+    Return None if one of them needs no other name, or has none. Raises ValueError if they need
+    different names.
     """
-    unread = [f for f in fields if f.target and not any(path[0] in members for path in f.paths)]
-    chosen = unread[0] if unread and len(unread) == len(fields) else None
+    unread = [field for field in fields if field.is_unread_in(members)]
+    if not unread or len(unread) < len(fields) or not all(field.target for field in unread):
+        found.unread.extend(unread)
+        return None
     for field in unread:
-        if chosen is None or field.target != chosen.target:
-            _warn_once(field.label, field.written)
-    return chosen
+        if field.target != unread[0].target:
+            raise _unreadable(field)
+    return unread[0]
 
 
 def _item_at(schema: Schema, position: int) -> list[Schema]:
@@ -213,7 +265,7 @@ def _children(schema: Schema, *keys: str) -> Iterator[Schema]:
 
 
 def _written_fields(schema: Schema, config: Mapping[str, Any]) -> dict[str, _Field]:
-    """Return a model's fields by their written name, and warn of those that cannot be read."""
+    """Return a model's fields by their written name."""
     declared = schema["fields"]
     if isinstance(declared, list):
         declared = {each["name"]: each for each in declared}
@@ -236,7 +288,10 @@ def _written_fields(schema: Schema, config: Mapping[str, Any]) -> dict[str, _Fie
             field.target = str(free[0])
             field.forbids_extra = config.get("extra_fields_behavior") == "forbid"
         else:
-            _warn_once(field.label, field.written)
+            written_by_others = {other.written for other in others}
+            field.sources = {
+                name for name, *rest in field.paths if rest or name not in written_by_others
+            }
     return fields
 
 
@@ -250,13 +305,3 @@ def _accepted_paths(name: str, alias: Any, config: Mapping[str, Any]) -> list[li
         paths = alias if isinstance(alias[0], list) else [alias]
     is_by_name = config.get("validate_by_name") or config.get("populate_by_name")
     return [*paths, [name]] if is_by_name else paths
-
-
-@lru_cache(maxsize=1024)
-def _warn_once(label: str, written: str) -> None:
-    _log.warning(
-        "%s is written as %r, but cannot be read from that name, so it may get its default:"
-        " use one alias for both directions",
-        label,
-        written,
-    )

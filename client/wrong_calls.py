@@ -6,16 +6,12 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from inspect import signature
-from typing import Concatenate, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
+from typing import Concatenate
 
 _APPENDS = ("produce", "producer", "transact")
-_APPEND_ADVICE = "append to log.partition(stream, key), or to a partition's name such as orders@1"
+_APPEND_ADVICE = "a record's key chooses it, unless you append to a name such as orders@0"
 _COUNT_ADVICE = "for the number of partitions, pass partitions=N"
-_NAME_ADVICE = "pass a partition's name, such as orders@1; log.partition(stream, key) gives a key's"
+_NAME_ADVICE = "pass a partition's name, such as orders@0; log.partition(stream, key) gives a key's"
 
 
 def explain_arguments(
@@ -54,7 +50,9 @@ def _accepts(
     return True
 
 
-def explains_arguments(method: Callable[Concatenate[S, P], T]) -> Callable[Concatenate[S, P], T]:
+def explains_arguments[S, **P, T](
+    method: Callable[Concatenate[S, P], T],
+) -> Callable[Concatenate[S, P], T]:
     """Apply `explain_arguments` to the calls of a client's method."""
 
     @wraps(method)

@@ -18,6 +18,8 @@ HEADERS: Final = (ORIGIN, JOB_OFFSET, GROUP, ATTEMPTS, ERROR)
 
 UNVERIFIED_ORIGIN: Final = "unverified_origin"
 """The `reason` with which a resend refuses a letter whose `ORIGIN` may be forged."""
+OTHER_GROUPS: Final = "other_groups"
+"""The `reason` with which a resend refuses to repeat the work of other groups."""
 
 LetterState: TypeAlias = Literal["open", "resent", "dismissed"]
 WantedState: TypeAlias = Literal["open", "resent", "dismissed", "all"]
@@ -30,11 +32,15 @@ class LetterFilter(NamedTuple):
     """Text that the error contains."""
     group: str | None = None
     origin: str | None = None
+    """Stored name of the jobs' partition."""
+    topic: str | None = None
+    """Name of the jobs' topic, for the letters of all its partitions."""
 
     def matches(self, headers: Mapping[str, str]) -> bool:
         return (
             ORIGIN in headers
             and self.origin in (None, headers[ORIGIN])
+            and self.topic in (None, headers[ORIGIN].partition("@")[0])
             and self.group in (None, headers.get(GROUP))
             and (self.error is None or self.error in headers.get(ERROR, ""))
         )

@@ -4,3 +4,6 @@ DEFAULT_SERVERS = "http://127.0.0.1:8101,http://127.0.0.1:8102,http://127.0.0.1:
 """The URLs of the local nodes that `cute up` starts."""
 TOKEN_PREFIX = "cute_"  # noqa: S105  # no secret
 """The prefix of every token that a node creates, by which people and secret scanners know one."""
+
+LOCAL_ADVICE = "a read with consistency=local needs no majority, but may be stale"
+"""The end of the error of a linearizable read that no leader has confirmed."""

@@ -38,7 +38,6 @@ _NAMES_MAX: Final = 300
 _DEPTH_MAX: Final = 3
 _NAME_CHARS_MAX: Final = 250
 _ELEMENT: Final = re.compile(r"/(?:\*|[0-9]+)(?:/|$)")
-_TYPED: Final = re.compile(r"true|false|null|-?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
 _STATUS_CLASS: Final = re.compile(r"[1-5](?:xx|XX)")
 _NEXT_TERM: Final = re.compile(r"(?<![\s,;&])[\s,;&]++(?=[\w./:-]++(?:!?=|~?[<>]=?-?[0-9]))")
 _FIRST_COMPARISON: Final = re.compile(r"[\w./:-]++~?[<>]-?[0-9][0-9.]*+[\s,;&]")
@@ -48,7 +47,7 @@ _CLEAR_PATTERN: Final = re.compile(r"\w\\?\|\w|\.[*+]|^\*\w|\w\*$")
 """Stricter than `_PATTERN`, for a hint that is shown even if records match."""
 
 Types: TypeAlias = Mapping[str, set[str]]
-"""The types of a sample's values by name: `number`, `numeric text` or `other`."""
+"""The types of a sample's values by name: `number`, also if a text spells it, or `other`."""
 Renamed: TypeAlias = Callable[[str], str]
 """A function that returns the text of one term with another name."""
 
@@ -68,13 +67,11 @@ def filter_hints(
     is_shell: bool,
     excludes: str | Sequence[str] | None = None,
     indexes: Collection[str] = (),
-    of_types: bool = True,
     of_levels: bool = True,
 ) -> list[Hint]:
     """Return hints for a filter. `sample` has the values and headers of some recent records.
 
-    `indexes` has names of secondary indexes. Without `of_types`, numbers get no hint; without
-    `of_levels`, levels get none.
+    `indexes` has names of secondary indexes. Without `of_levels`, levels get no hint.
     """
     fields = [field for value, _ in sample for field in _document(value).items()]
     members = {name for name, _ in fields} | {*indexes}
@@ -93,18 +90,15 @@ def filter_hints(
         text = None
         if term.name not in members:
             candidates = _names_of_type(term, known, types)
-            advised = partial(_advised, term, is_shell, types)
-            text = _name_hint(term, advised, members & {*candidates}, headers, candidates, nested)
+            text = _name_hint(term, renamed, members & {*candidates}, headers, candidates, nested)
         if text:
             hints.append(Hint(text))
         if term.name in arrays:
             path = source_named(term.name, {}).removeprefix("value:")
             hints.append(Hint(f"{term.name} is an array: write {renamed(f'{path}/*')}"))
         if isinstance(term, FieldTerm):
-            number_hints = [*_number_hints(term, fields, is_shell)]
-            hints += map(Hint, number_hints)
-            may_advise_text = of_types and not text and not number_hints
-            hints += map(Hint, _value_hints(term, is_shell, may_advise_text, of_levels))
+            hints += map(Hint, _number_hints(term, fields, is_shell))
+            hints += map(Hint, _value_hints(term, is_shell, of_levels))
             hints += map(Hint, _file_hints(term, fields))
         elif text := _comparison_hint(term, fields, is_shell):
             hints.append(Hint(text))
@@ -160,17 +154,6 @@ def _renamed(term: WhereTerm, is_shell: bool, name: str) -> str:
     return shlex.quote(text) if is_shell and isinstance(term, Comparison) else text
 
 
-def _advised(term: WhereTerm, is_shell: bool, types: Types, name: str) -> str:
-    """Like `_renamed`, but in the form that finds the numbers that `name` has as text."""
-    if "numeric text" not in types.get(name, ()):
-        return _renamed(term, is_shell, name)
-    if isinstance(term, Comparison):
-        return _renamed(term.converting(), is_shell, name)
-    texts = [TermLiteral(value.text, True) for value in term.values if is_number(value.text)]
-    both = str(FieldTerm(name, tuple(dict.fromkeys([*term.values, *texts])), term.is_negated))
-    return shlex.quote(both) if is_shell else both
-
-
 def _types_by_name(
     fields: Sequence[tuple[str, Any]], sample: Sequence[tuple[Any, Mapping[str, str]]]
 ) -> Types:
@@ -178,7 +161,7 @@ def _types_by_name(
     for name, raw in [*fields, *_paths(fields)]:
         text = bytes(raw).decode(errors="replace")
         if number_in_text(text.strip('"')) is not None:
-            types[name].add("numeric text" if text.startswith('"') else "number")
+            types[name].add("number")
         elif text != "null":
             types[name].add("other")
     for _, headers in sample:
@@ -190,7 +173,7 @@ def _types_by_name(
 def _names_of_type(term: WhereTerm, known: Iterable[str], types: Types) -> Collection[str]:
     """Return the term's own name if it is known, and the names whose values it could match."""
     own = term.name.removeprefix("value:")
-    wanted = {"number", "numeric text"}
+    wanted = {"number"}
     if isinstance(term, FieldTerm) and not any(is_number(value.text) for value in term.values):
         wanted = {"other"}
 
@@ -206,7 +189,7 @@ def _names_of_type(term: WhereTerm, known: Iterable[str], types: Types) -> Colle
 def _comparison_hint(
     term: Comparison, fields: Sequence[tuple[str, Any]], is_shell: bool
 ) -> str | None:
-    """Return a hint if the sample has text in the compared field."""
+    """Return a hint if the compared field has a text that is not a number in the sample."""
     for raw in _values_at(source_named(term.name, {}).removeprefix("value:"), fields):
         text = bytes(raw).decode(errors="replace")
         if not text.startswith('"'):
@@ -215,9 +198,6 @@ def _comparison_hint(
             hint = f"{term.name} is text, such as {text:.40}, and only numbers can be compared"
             option = "--level" if is_shell else "the choice of a lowest level"
             return f"{hint}; for levels, use {option}" if term.name == "level" else hint
-        if not term.converts_text:
-            meant = _renamed(term.converting(), is_shell, term.name)
-            return f"{term.name} is text, such as {text:.40}: to compare it, write {meant}"
     return None
 
 
@@ -237,7 +217,7 @@ def _number_hints(
         equal = [each for each in numeric if number_in_text(each) == number_in_text(number)]
         decimals = {len(each.partition(".")[2]) for each in numeric}
         if equal or len(number.partition(".")[2]) not in decimals:
-            ends = (Comparison("", sign, number).converting() for sign in (">=", "<="))
+            ends = (Comparison("", sign, number) for sign in (">=", "<="))
             meant = " ".join(_renamed(end, is_shell, term.name) for end in ends)
             example = (equal or numeric)[0]
             yield f'{term.name} is text, such as "{example:.40}": for its number, write {meant}'
@@ -329,7 +309,7 @@ def _paths(fields: Iterable[tuple[str, Any]], parent: str = "") -> Iterator[tupl
             yield from _paths(_document(raw).items(), path)
 
 
-def _value_hints(term: FieldTerm, is_shell: bool, of_types: bool, of_levels: bool) -> Iterator[str]:
+def _value_hints(term: FieldTerm, is_shell: bool, of_levels: bool) -> Iterator[str]:
     if (
         of_levels
         and term.name == "level"
@@ -343,10 +323,7 @@ def _value_hints(term: FieldTerm, is_shell: bool, of_types: bool, of_levels: boo
         yield "a comma separates values; to match it, use --text"
     for text in (each.text for each in term.values if not each.is_text):
         quoted = term._replace(values=(TermLiteral(text.strip("'"), True),))
-        if of_types and _TYPED.fullmatch(text):
-            cure = "use --text" if is_shell else f"write {quoted}"
-            yield f"in JSON, {text} is not text; to match the text, {cure}"
-        elif _STATUS_CLASS.fullmatch(text) and not term.is_negated:
+        if _STATUS_CLASS.fullmatch(text) and not term.is_negated:
             low = int(text[0]) * 100
             ends = Comparison("", ">=", str(low)), Comparison("", "<", str(low + 100))
             meant = " ".join(_renamed(end, is_shell, term.name) for end in ends)

@@ -26,8 +26,7 @@ follow. Numbers are little-endian.
 A FOLLOW gets pages until a PROBLEM or an UNFOLLOW with its request_id ends it: one immediately,
 then as records are committed, and an empty one every `beat_ms` while there are none. The node sends
 while any credit is left, so one page may exceed it. Trimmed records end it with `offset_trimmed`.
-CREDIT and UNFOLLOW for a FOLLOW that has ended are ignored. So an older node ignores the name,
-where it would refuse a new kind of frame.
+CREDIT and UNFOLLOW for a FOLLOW that has ended are ignored.
 
 A node that requires a token reveals nothing until it has a valid one: its first HELLO names no
 leader and no cluster, and a second HELLO responds to the TOKEN. Any other frame in place of the
@@ -46,6 +45,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from .shared_calls import APPENDS_MAX
 from .units import MiB
 
 VERSION: Final = 1
@@ -88,13 +88,16 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     requests_max: int = 0
     """Limit on requests in flight; at the limit the node stops reading."""
     cluster: str | UnsetType | None = UNSET
-    """Id of the cluster; None if the node does not know it yet. Older nodes omit this field, and
-    refuse a FOLLOW with a `stream_id`."""
+    """Id of the cluster; None if the node does not know it yet."""
     needs_token: bool = False
     beat_ms: int = 2500
     """Interval of heartbeats (empty pages) on an idle subscription."""
     unfit: str | None = None
     """The reason for clients to prefer another node, as in the HTTP header `Cute-Unfit`."""
+    has_partition_names: bool = False
+    """True if the node accepts `NAME@0` for a stream's first partition."""
+    counts_calls: bool = False
+    """True if the node accepts `calls` in the head of an append."""
 
 
 class AppendHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -106,6 +109,8 @@ class AppendHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     condition: str | UnsetType = msgspec.field(name="if", default=UNSET)
     """Conditions other than the offset, as the JSON of the parameter `if`."""
     idempotency_key: str | UnsetType = UNSET
+    calls: Annotated[int, Meta(ge=1, le=APPENDS_MAX)] | UnsetType = UNSET
+    """Number of the client's calls that share the batch, for quotas and metrics."""
 
 
 class FollowHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -133,7 +138,7 @@ class PageHead(msgspec.Struct, frozen=True, omit_defaults=True):
     term: int
     index: int
     id: str | None = None
-    """The stream's id; None from an older node."""
+    """The stream's id."""
     partitions: int = 1
     """The stream's number of partitions; the page comes from one of them."""
 

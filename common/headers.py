@@ -18,11 +18,9 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from .signals import has_handler_arguments
-
-M = TypeVar("M", bound=Mapping[str, str])
 
 HEADER_LIST: Final = "cute-header-list"
 HeaderList: TypeAlias = Sequence[tuple[str, str | bytes | None]]
@@ -71,7 +69,7 @@ def to_pairs(headers: Mapping[str, str]) -> HeaderList:
     return list(headers.items())
 
 
-def to_stored(headers: M) -> M | dict[str, str]:
+def to_stored[M: Mapping[str, str]](headers: M) -> M | dict[str, str]:
     """Return headers as they are stored and sent: with HEADER_LIST where it is needed."""
     if not isinstance(headers, HeadersView):
         return headers

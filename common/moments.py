@@ -35,6 +35,8 @@ _YEAR_MS: Final = 365 * 86_400_000
 _ISO: Final = "2026-01-31T12:00:00Z"
 _ZONED: Final = f"write {_ISO}, or an offset such as +01:00"
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_EXAMPLES: Final = f"{_ISO} (as `date -Is` prints), yesterday 09:00Z or -10m"
+_NUMBER: Final = re.compile("[0-9]{1,19}|@[0-9]{1,11}")
 _BEFORE: Final = re.compile("- ?([0-9].*)|([0-9].*) ago", re.IGNORECASE)
 _ON_DAY: Final = re.compile("(?:(yesterday|today) ?)?([0-9]{1,2}:.*)?", re.IGNORECASE)
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -42,6 +44,8 @@ _MILLISECOND: Final = timedelta(milliseconds=1)
 _RFC_3339: Final = re.compile(
     r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:?\d\d)", re.ASCII
 )
+_ZONELESS: Final = re.compile(r"[0-9/.-]+(?:[T ][0-9:.]+)?")
+"""A date and time of only numbers, which needs no rewriting for `fromisoformat`."""
 _SINCE_EPOCH: Final = re.compile(r"([1-9]\d{9}(?:\d{3}){0,3})(?:\.(\d*))?", re.ASCII)
 """Seconds, ms, µs or ns from 2001 to 2286: the number of digits tells the unit."""
 _EXPONENT: Final = re.compile(r"\d{1,20}(?:\.\d{1,30})?[eE]\+?\d\d?", re.ASCII)
@@ -85,7 +89,7 @@ def parse_moment(text: str, local: LocalTimeMode = LocalTimeMode.NONE, age_ms: i
     A relative time gets the meaning that it had `age_ms` ago.
     """
     short = normalize_text(text)
-    if re.fullmatch("[0-9]{1,19}|@[0-9]{1,11}", short):
+    if _NUMBER.fullmatch(short):
         ms = int(short[1:]) * 1000 if short[0] == "@" else int(short)
         if ms >= YEAR_10000_MS:
             raise ValueError(
@@ -115,7 +119,8 @@ def timestamp_us(text: str) -> int | None:
             text = f"{Decimal(text):f}"
         if number := _SINCE_EPOCH.fullmatch(text):
             return int((number[1] + (number[2] or ""))[:16].ljust(16, "0"))
-        text = _as_iso(text[:100])
+        if not (text := _as_iso(text[:100])):
+            return None
     try:
         return (datetime.fromisoformat(text) - _EPOCH) // _MICROSECOND
     except ValueError:
@@ -149,6 +154,8 @@ def is_relative(text: str) -> bool:
 
 
 def _is_duration(text: str) -> bool:
+    if ":" in text or not text[-1:].isalpha():  # true of most dates, and much cheaper
+        return False
     try:
         return parse_span_ms(text) > 0
     except ValueError:
@@ -204,9 +211,9 @@ def due_ms(text: object) -> int:
     elif re.fullmatch(r"-?[0-9]{1,19}\.[0-9]{0,30}", text, re.ASCII):
         number = float(text)
         ms = ceil(number * 1000 if looks_like_seconds(int(number)) else number)
-    elif (
-        moment := _parse_iso(normalize_text(text), text, f"{_ISO} or ms since the epoch")
-    ).tzinfo is not None:
+    elif (moment := _from_iso(normalize_text(text))) is None:
+        raise _invalid_time(text, f"{_ISO} or ms since the epoch")
+    elif moment.tzinfo is not None:
         ms = to_ms(moment)
     else:
         raise ValueError(f"{quote_short(text)} has no time zone: {_ZONED}")
@@ -281,44 +288,47 @@ def _parse_date_or_time(text: str, short: str, local: LocalTimeMode, age_ms: int
 
 def _parse_date(short: str, text: str) -> datetime:
     """Parse ISO 8601, or else a date as people write it. Raises ValueError."""
-    try:
-        return _parse_iso(short, text)
-    except ValueError as error:
-        if reason := why_no_such_day(short):
-            raise ValueError(
-                f"{quote_short(text)} is not a valid time: the day does not exist, since {reason}"
-            ) from error
-        if (iso := to_iso(short)) is None:
-            raise
-    us = timestamp_us(iso)  # it knows more spellings of zones
-    return _parse_iso(iso, text) if us is None else _EPOCH + us * _MICROSECOND
+    if moment := _from_iso(short):
+        return moment
+    if iso := to_iso(short):
+        if (us := timestamp_us(iso)) is not None:  # it knows more spellings of zones
+            return _EPOCH + us * _MICROSECOND
+        if moment := _from_iso(iso):
+            return moment
+    elif reason := why_no_such_day(short):
+        raise ValueError(
+            f"{quote_short(text)} is not a valid time: the day does not exist, since {reason}"
+        )
+    raise _invalid_time(text)
 
 
 def _time_on_day(text: str, age_ms: int, day: str | None, clock: str | None) -> datetime:
-    at = _parse_iso(f"2000-01-01 {(clock or '0:00').zfill(5)}", text).timetz()
+    if (moment := _from_iso(f"2000-01-01 {(clock or '0:00').zfill(5)}")) is None:
+        raise _invalid_time(text)
     back = timedelta(days=1 if (day or "").lower() == "yesterday" else 0, milliseconds=age_ms)
-    return datetime.combine((datetime.now(at.tzinfo) - back).date(), at)
+    return datetime.combine((datetime.now(moment.tzinfo) - back).date(), moment.timetz())
 
 
-def _parse_iso(
-    short: str,
-    text: str,
-    examples: str = f"{_ISO} (as `date -Is` prints), yesterday 09:00Z or -10m",
-) -> datetime:
-    """Parse ISO 8601. The zone may be `UTC`, or have lost its plus in a URL.
+def _from_iso(text: str) -> datetime | None:
+    """Parse ISO 8601; return None for other text.
 
-    `short` is all or part of `text`. Raises ValueError that quotes `text` and gives `examples`.
+    The zone may be `UTC`, or have lost its plus in a URL.
     """
-    zoned = re.sub(" ?(UTC|GMT|Z)$", "+00:00", short, flags=re.IGNORECASE)
-    zoned = re.sub(_SKIPPED_HALF, _with_24_hours, zoned, flags=re.IGNORECASE)
-    zoned = re.sub("(:[0-9.,]+) ([0-9]{2}:?[0-9]{2})$", r"\1+\2", zoned)
-    zoned = re.sub("(:[0-9.,]+) (?=[+-])", r"\1", zoned)
+    if not text[:4].isdigit():
+        return None
+    if not _ZONELESS.fullmatch(text):
+        text = re.sub(" ?(UTC|GMT|Z)$", "+00:00", text, flags=re.IGNORECASE)
+        text = re.sub(_SKIPPED_HALF, _with_24_hours, text, flags=re.IGNORECASE)
+        text = re.sub("(:[0-9.,]+) ([0-9]{2}:?[0-9]{2})$", r"\1+\2", text)
+        text = re.sub("(:[0-9.,]+) (?=[+-])", r"\1", text)
     try:
-        return datetime.fromisoformat(zoned)
-    except ValueError as error:
-        raise ValueError(
-            f"{quote_short(text)} is not a valid time: expected one such as {examples}"
-        ) from error
+        return datetime.fromisoformat(text)
+    except ValueError:
+        return None
+
+
+def _invalid_time(text: str, examples: str = _EXAMPLES) -> ValueError:
+    return ValueError(f"{quote_short(text)} is not a valid time: expected one such as {examples}")
 
 
 def _with_24_hours(clock: re.Match[str]) -> str:
@@ -327,7 +337,7 @@ def _with_24_hours(clock: re.Match[str]) -> str:
 
 def _in_local_zone(text: str, moment: datetime, *, is_day: bool) -> datetime:
     """Return `moment` in this process's zone; refuse an hour that clocks repeat or skip."""
-    first, second = (to_local_time(moment.replace(fold=fold)) for fold in (0, 1))
+    first, second = to_local_time(moment), to_local_time(moment.replace(fold=1))
     if first != second and not is_day:
         either = f"{first.isoformat()} or {second.isoformat()}"
         raise ValueError(

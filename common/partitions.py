@@ -1,8 +1,14 @@
-"""Error message text about a topic's partitions, shared by clients and nodes."""
+"""Headers and error text about a topic's partitions, shared by clients and nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
+
+FEATURE_LEVEL_HEADER: Final = "Cute-Feature-Level"
+"""Response header with the cluster's feature level, once a bare name means the whole topic."""
+FIRST_PARTITION_HEADER: Final = "Cute-First-Partition"
+"""Request header that lists the bare names which mean `NAME@0`, separated by commas."""
 
 
 def first_partition_message(names: Sequence[str]) -> str:
@@ -12,3 +18,11 @@ def first_partition_message(names: Sequence[str]) -> str:
         f"in {names[0]}, the first of {len(names)} partitions; not searched: {others}."
         ' To search all, pass partition="all", or ?partition=all in HTTP'
     )
+
+
+def part_place(kind: str, at: int) -> str:
+    """Return the entry of `Cute-First-Partition` for one part of a transaction: `commits[0]`.
+
+    An entry with the name would also apply to the parts that mean the whole topic.
+    """
+    return f"{kind}[{at}]"

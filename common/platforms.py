@@ -131,7 +131,7 @@ def tcp_send_state(connection: socket.socket | None) -> TcpSendState | None:
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         packets, sent_ms, ack_ms, acked, unsent = _TCP_INFO.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     if not (acked or packets):  # an emulated kernel may leave the fields empty
         return None

@@ -54,7 +54,7 @@ def normalize_text(text: str) -> str:
     """
     if len(text) > 100:
         raise ValueError(f"{quote_short(text)} is too long")
-    return " ".join(text.translate(_LOOKALIKES).split())
+    return " ".join((text if text.isascii() else text.translate(_LOOKALIKES)).split())
 
 
 def parse_size(text: str) -> int:
@@ -85,6 +85,14 @@ def parse_span_ms(text: str) -> int:
     if duration_ms <= 0:
         raise ValueError(f"{quote_short(text)} must be greater than 0")
     return duration_ms
+
+
+def check_not_months(text: str) -> None:
+    """Raise ValueError for an age such as `12m` or `-12m`, whose writer may mean months."""
+    if found := re.fullmatch("-? ?([0-9.]+) ?m(?: ago)?", normalize_text(text)):
+        raise ValueError(
+            f"{quote_short(text)} may be minutes or months: write {found[1]}min, or days"
+        )
 
 
 def parse_period_ms(text: str) -> int:

@@ -7,8 +7,7 @@ parser leaves that open.
 A word's first `=` makes it an equality, unless `<` or `>` precedes it. So `a>b=1` has the name
 `a>b`, and `a=>1` the value `>1`. Only the remaining words can be comparisons.
 
-A `~` before a comparison's operator, as in `status~>=500`, also compares the texts that spell a
-number. No bare name may end in `~`, so nodes that lack this operator refuse it.
+A `~` may precede a comparison's operator, as in `status~>=500`, and has no effect.
 """
 
 from __future__ import annotations
@@ -78,17 +77,9 @@ class Comparison(NamedTuple):
 
     name: str
     operator: str
-    """The operator, which begins with `~` if texts that spell a number count as numbers."""
+    """The operator as it was written, with or without `~`."""
     bound: str
     """A finite number, as JSON writes it."""
-
-    @property
-    def converts_text(self) -> bool:
-        return self.operator.startswith("~")
-
-    def converting(self) -> Comparison:
-        """Return the term that also compares numbers that are stored as text."""
-        return self if self.converts_text else self._replace(operator=f"~{self.operator}")
 
     def __str__(self) -> str:
         # Even within quotes, a `=` would make the word an equality.
@@ -145,10 +136,7 @@ def parse_words(words: Iterable[str], *, is_text: bool = False) -> Groups:
 
 def _parse_name(typed: str, word: str) -> str:
     if not typed or typed[-1] in "!~":
-        message = f"expected a name and then =, !=, <, <=, > or >=; got {word!r:.80}"
-        if typed.endswith("~") and is_number(word.rpartition("=")[2]):
-            message += '. To match a number and its text, give both: status=500,"500"'
-        raise ValueError(message)
+        raise ValueError(f"expected a name and then =, !=, <, <=, > or >=; got {word!r:.80}")
     return parse_literal(typed).text
 
 

@@ -10,13 +10,15 @@ A weekday may precede the date. A time of day may follow it, with AM or PM and a
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from datetime import date
-from functools import cache
-from typing import Final, Literal, TypeAlias
+from functools import cache, lru_cache
+from typing import Final, Literal, TypeAlias, get_args
 
 DateOrder: TypeAlias = Literal["dmy", "mdy", "ymd"]
 """The order of day, month and year in a date of three numbers."""
 
+_ORDERS: Final = get_args(DateOrder)
 _MONTH_NAMES: Final = (
     "january february march april may june july august september october november december"
 )
@@ -42,7 +44,8 @@ _UNAMBIGUOUS: Final = (
     rf"{_MONTH} {_DAY} (?P<time>\d\d?:.*) {_YEAR}",  # as `date` prints it
 )
 _NUMBERS: Final = (
-    r"(?P<first>\d\d?)(?P<mark>[-/.]) ?(?P<second>\d\d?)(?P=mark) ?(?P<third>\d{4}|\d\d?)" + _TIME
+    rf"{_WEEKDAY}(?P<first>\d\d?)(?P<mark>[-/.]) ?(?P<second>\d\d?)(?P=mark) ?"
+    rf"(?P<third>\d{{4}}|\d\d?){_TIME}"
 )
 _AROUND_NAME: Final = (
     rf"(?P<first>\d\d?)(?:[-/. ]|\. )?{_MONTH}(?:[-/ ]|, )?(?P<third>\d\d?){_TIME}"
@@ -67,7 +70,7 @@ def why_no_such_day(text: str) -> str | None:
     found = _match_unambiguous(text)
     if found is None:
         return None
-    first_day = _iso_text(found["year"], found["month"], "1", None)
+    first_day = _iso_day(found["year"], found["month"], "1")
     if first_day is None:
         return None
     from calendar import monthrange  # here, to keep it out of every command's start
@@ -82,13 +85,13 @@ def why_no_such_day(text: str) -> str | None:
 
 def is_dotted(text: str) -> bool:
     """Return whether a date of three numbers has dots between them."""
-    found = _compiled(_WEEKDAY + _NUMBERS).fullmatch(text)
+    found = _compiled(_NUMBERS).fullmatch(text)
     return found is not None and found["mark"] == "."
 
 
 def has_long_year(text: str) -> bool:
     """Return whether a date of three numbers ends with a year of four digits."""
-    found = _compiled(_WEEKDAY + _NUMBERS).fullmatch(text)
+    found = _compiled(_NUMBERS).fullmatch(text)
     return found is not None and len(found["third"]) == 4
 
 
@@ -105,21 +108,21 @@ def named_readings(text: str) -> dict[DateOrder, str]:
     return {order: iso for order, iso in rewritten.items() if iso is not None}
 
 
-def readings(text: str) -> dict[DateOrder, str]:
-    """Rewrite a date of three numbers in each order in which it is valid.
+def readings(text: str, orders: Iterable[DateOrder] = _ORDERS) -> dict[DateOrder, str]:
+    """Rewrite a date of three numbers in each of the `orders` in which it is valid.
 
     The result is empty for other text, also for a date that begins with a year of four digits.
     """
-    found = _compiled(_WEEKDAY + _NUMBERS).fullmatch(text)
+    found = _compiled(_NUMBERS).fullmatch(text)
     if found is None:
         return {}
     first, second, third, time = found.group("first", "second", "third", "time")
-    rewritten: dict[DateOrder, str | None] = {
-        "dmy": _iso_text(third, second, first, time),
-        "mdy": _iso_text(third, first, second, time),
-        "ymd": _iso_text(first, second, third, time) if len(third) < 4 else None,
+    days = {"dmy": (third, second, first), "mdy": (third, first, second)}
+    if len(third) < 4:
+        days["ymd"] = first, second, third
+    return {
+        order: iso for order in orders if order in days and (iso := _iso_text(*days[order], time))
     }
-    return {order: iso for order, iso in rewritten.items() if iso is not None}
 
 
 def hour_of_day(hour: int, half: str) -> int:
@@ -133,14 +136,29 @@ def _compiled(pattern: str) -> re.Pattern[str]:
     return re.compile(pattern, re.ASCII | re.IGNORECASE)
 
 
+@cache
+def _unambiguous_patterns() -> list[re.Pattern[str]]:
+    return [_compiled(_WEEKDAY + pattern) for pattern in _UNAMBIGUOUS]
+
+
 def _match_unambiguous(text: str) -> re.Match[str] | None:
-    for pattern in _UNAMBIGUOUS:
-        if found := _compiled(_WEEKDAY + pattern).fullmatch(text):
+    for pattern in _unambiguous_patterns():
+        if found := pattern.fullmatch(text):
             return found
     return None
 
 
 def _iso_text(year: str, month: str, day: str, time: str | None) -> str | None:
+    """Return None unless the parts make a date and a time of day."""
+    day_text = _iso_day(year, month, day)
+    if day_text is None or time is None:
+        return day_text
+    clock = _iso_clock(time)
+    return None if clock is None else f"{day_text} {clock}"
+
+
+@lru_cache(maxsize=1024)  # the rows of a table mostly share their days
+def _iso_day(year: str, month: str, day: str) -> str | None:
     """Return None unless the parts make a date."""
     if len(year) == 2:
         year = f"{19 if int(year) >= _PIVOT_YEAR else 20}{year}"
@@ -148,13 +166,9 @@ def _iso_text(year: str, month: str, day: str, time: str | None) -> str | None:
         return None
     month_number = int(month) if month.isdigit() else _MONTHS.get(month.lower(), 0)
     try:
-        day_text = date(int(year), month_number, int(day)).isoformat()
+        return date(int(year), month_number, int(day)).isoformat()
     except ValueError:
         return None
-    if time is None:
-        return day_text
-    clock = _iso_clock(time)
-    return None if clock is None else f"{day_text} {clock}"
 
 
 def _iso_clock(time: str) -> str | None:

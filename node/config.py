@@ -174,7 +174,6 @@ class NodeConfig:
         ChangeAction.SWITCH,
         metavar="FILE",
     )
-    # The chart also passes this to older nodes, which refuse names that resemble their own.
     watch_root_token: bool = _setting(
         False,
         parse_flag,

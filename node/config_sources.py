@@ -100,8 +100,7 @@ def _section_message(name: str, value: object) -> str:
 def _parse_value(name: str, value: object, source: str) -> object:
     """Parse a setting's value.
 
-    A duration such as `6M` is read as minutes, with a warning, for compatibility with earlier
-    releases.
+    A duration such as `6M` is read as minutes, with a warning.
     """
     parse = SETTINGS[name].parse
     try:

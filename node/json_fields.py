@@ -21,6 +21,7 @@ from ..common.units import quote_short
 from .suggestions import unknown_name_message
 
 _OBJECT: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_STRING: Final = msgspec.json.Decoder(str)
 _DATE_AS_DIGITS: Final = re.compile(
     r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])([01]\d|2[0-3])([0-5]\d){1,2}", re.ASCII
 )
@@ -36,8 +37,13 @@ def raw_fields(line: bytes) -> Mapping[str, msgspec.Raw] | None:
 
     Loggers also write NaN and invalid Unicode. In such a line, fractions are returned as strings.
     """
-    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+    try:
         return _OBJECT.decode(line)
+    except msgspec.DecodeError, UnicodeError, RecursionError:
+        return _lenient_fields(line)
+
+
+def _lenient_fields(line: bytes) -> Mapping[str, msgspec.Raw] | None:
     with suppress(ValueError, RecursionError):
         fields = json.loads(line.decode(errors="surrogateescape"), parse_float=str)
         if isinstance(fields, dict):
@@ -55,7 +61,7 @@ def field_text(fields: Mapping[str, msgspec.Raw], name: str) -> str:
     raw = bytes(fields[name])
     if raw.startswith(b'"'):
         try:
-            return msgspec.json.decode(raw, type=str)
+            return _STRING.decode(raw)
         except msgspec.DecodeError as error:
             raise ValueError(str(error)) from error
     return "" if raw == b"null" else raw.decode()

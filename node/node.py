@@ -86,13 +86,14 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
             await server.close()
             return EXIT_DONE
         reports = asyncio.create_task(manager.report(lambda: _status_text(context)))
-        context.replica = await _recover(context, stop)
+        replica = await _recover(context, stop)
     except (OSError, StorageError) as error:
         facts = {"data": config.data, "raft": address_text(config.raft), "error": str(error)}
         logger.error("cannot start", extra=facts)
         await server.close()
         return EXIT_REFUSED
-    context.replica.logged_status = lambda: assessed_status(context, ANYBODY)
+    context.attach(replica)
+    replica.logged_status = lambda: assessed_status(context, ANYBODY)
     logger.info(
         "node started",
         extra={
@@ -115,7 +116,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     reloading.cancel()
     watching.cancel()
     sizing.cancel()
-    await _stop(context.config, context.replica, server)
+    await _stop(context.config, replica, server)
     reports.cancel()
     return EXIT_DONE
 

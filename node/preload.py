@@ -7,14 +7,13 @@ Only the large libraries for OTLP and the runbooks are left out: threads import 
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
 from importlib import import_module
 from typing import Final
 
 MODULES: Final = (
     "_strptime",  # for `time.strptime` and `datetime.strptime`
-    "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd",
+    "compression.zstd",
     "concurrent.futures.thread",
     "cramjam",
     "cute_logger.node.http.handlers.metrics",

@@ -39,7 +39,7 @@ def read_secrets(path: str, *, is_quiet: bool = False) -> list[str]:
             " during token rotation"
         )
     if not is_quiet and any(map(_WRAPPED.fullmatch, lines)):
-        # Earlier releases accept them too, and it works if node and client both have them.
+        # Such a token works if node and client both have them.
         logger.warning("quotes or a name= prefix in %s are treated as part of the token", path)
     return [line.decode() for line in lines]
 

@@ -10,16 +10,20 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from ..common.partitioners import PARTITIONERS
 from ..common.units import GiB, KiB, MiB
 from ..replication.model.types import StreamConfig
 from ..replication.state.settings import (
+    CHECKED_KEYS,
     DELETE_IDLE,
     LATER_SETTINGS,
+    NO_PARTITIONER,
+    PARTITIONER,
     conflicting_setting,
     without_later_defaults,
 )
 from ..storage.batches.batch import BATCH_BYTES_MAX
-from ..storage.batches.codec import CODECS
+from ..storage.batches.codec import CODEC_NONE, CODECS
 from .setting_values import Choice, Number, duration, size
 from .suggestions import unknown_name_message
 
@@ -28,6 +32,9 @@ Given: TypeAlias = int | float | str | bool
 
 KAFKA_CODECS: Final[Mapping[str, str]] = {"gzip": "zstd", "snappy": "lz4", "uncompressed": "none"}
 """Kafka-only values of `compression.type`, each mapped to the closest native codec."""
+_NATIVE_CODECS: Final[Mapping[object, int]] = {
+    name: CODECS[KAFKA_CODECS.get(name, name)] for name in (*CODECS, *KAFKA_CODECS)
+}
 RECORDS_MAX: Final = 10_000
 """Limit on the records in one append."""
 _PARTITION_NAMES: Final = ("partitions", "num.partitions")
@@ -76,15 +83,22 @@ def with_defaults(kept: StreamConfig) -> dict[str, int | str | bool]:
 
     System streams lack settings, and so do streams that are older than a setting.
     """
-    return {**{name: setting.default for name, setting in STREAM_SETTINGS.items()}, **kept}
+    config = {**{name: setting.default for name, setting in STREAM_SETTINGS.items()}, **kept}
+    config.pop(CHECKED_KEYS, None)
+    return config
 
 
 def whole_stream_config(kept: StreamConfig) -> StreamConfig:
     """Return the settings that clients see: `with_defaults`, but `LATER_SETTINGS` only if set.
 
-    A client may pass them on to a node of an older version, which would refuse those names.
+    A program may create a stream with them, and so repeat the creation of this one.
     """
     return without_later_defaults(with_defaults(kept))
+
+
+def codec_of(config: StreamConfig) -> int:
+    """Return the codec for a stream's `compression.type`; CODEC_NONE if the value is unknown."""
+    return _NATIVE_CODECS.get(config.get("compression.type"), CODEC_NONE)
 
 
 def format_setting(name: str, value: int | str | bool) -> str:
@@ -107,7 +121,7 @@ def parse_stream_config(given: Mapping[str, Given]) -> dict[str, int | str | boo
 
 
 def minutes_for_m(given: Mapping[str, Given]) -> dict[str, Given]:
-    """Return the settings with durations such as `6M` rewritten to `6min`, as in earlier releases.
+    """Return the settings with durations such as `6M` rewritten to `6min`.
 
     A program that creates its stream at each start so keeps working with the existing stream.
     """
@@ -143,7 +157,7 @@ def _parse_ratio(value: Given) -> str:
     """Parse a ratio from 0 to 1 into a decimal string, since Raft commands contain no floats."""
     try:
         ratio = float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         ratio = -1.0
     if isinstance(value, bool) or not 0 <= ratio <= 1:
         raise ValueError(f"expected a ratio from 0 to 1, got {value!r}")
@@ -164,7 +178,8 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
     "segment.ms": StreamSetting(
         -1,
         duration(-1, _EVER),
-        "A segment older than this is closed by the next append; -1: use `retention.ms`.",
+        "A segment older than this is closed by the next append; -1: use `retention.ms`. In a"
+        " compacted stream it closes without an append, and -1 means at most `7d`.",
     ),
     "retention.ms": StreamSetting(
         -1,
@@ -182,7 +197,7 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
         "The oldest segment is deleted when the others hold this many records; -1: no limit.",
     ),
     DELETE_IDLE: StreamSetting(
-        LATER_SETTINGS[DELETE_IDLE].default,
+        LATER_SETTINGS[DELETE_IDLE],
         duration(-1, _EVER),
         "The stream is deleted once it has been empty and unused"
         " for this long; -1: never. A stream's description lists it only if it is set.",
@@ -202,12 +217,16 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
         "The stream is compacted when an uncompacted record is older than this; -1: no limit.",
     ),
     "min.cleanable.dirty.ratio": StreamSetting(
-        "0.5", _parse_ratio, "The stream is compacted when this share of its bytes is uncompacted."
+        "0.5",
+        _parse_ratio,
+        "The stream is compacted when this share of its bytes is uncompacted. A partition below"
+        " 64 MiB is also compacted when an uncompacted record is as old as `segment.ms`.",
     ),
     "delete.retention.ms": StreamSetting(
         _DAY_MS,
         duration(0, _EVER),
-        "How long a tombstone is kept after the records that it deletes are removed.",
+        "How long a tombstone is kept after the records that it deletes are removed. It then"
+        " waits for up to seven days for groups that have not read it.",
     ),
     "max.message.bytes": StreamSetting(
         MiB,
@@ -221,6 +240,13 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
         "Codec for storing appends that arrive uncompressed, used if it makes them smaller. Readers"
         " see no difference. Kafka's names `gzip`, `snappy` and `uncompressed` act as `zstd`, `lz4`"
         " and `none`.",
+    ),
+    PARTITIONER: StreamSetting(
+        NO_PARTITIONER,
+        Choice((NO_PARTITIONER, *PARTITIONERS)),
+        "The hash that sends a key to its partition: `murmur2` as in Kafka's Java client, `crc32`"
+        " as in librdkafka, or `fnv1a` as in Sarama. A topic's first routed append sets it. A"
+        " stream's description lists it only if it is set.",
     ),
     "dedupe.window.ms": StreamSetting(
         _DAY_MS,

@@ -24,6 +24,7 @@
     │   ├── BadSearch            │
     │   ├── StreamExists         │
     │   ├── InvalidRequest       │
+    │   ├── PartitionRequired    │
     │   ├── StreamImmutable      │
     │   ├── ConditionFailed      │
     │   ├── LeaseLost            │
@@ -236,6 +237,12 @@ class InvalidRequest(Refused):
     """The request is invalid in the current state; `field` names the offending field."""
 
     code = "invalid_request"
+
+
+class PartitionRequired(Refused):
+    """The call cannot cover the topic `stream`, and needs the name of one of its `partitions`."""
+
+    code = "partition_required"
 
 
 class StreamImmutable(Refused):

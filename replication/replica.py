@@ -2,6 +2,7 @@
 
     replica.writes             appends and stream changes, on the leader
     replica.reads              a committed prefix of every stream, on any node
+    replica.topics             the names of partitions, and the routing of keys
     replica.producers          idempotent appends, and their transactions
     replica.open_transactions  the uncommitted writes of Kafka transactions
     replica.lost_transactions  the counts of those that were lost
@@ -15,6 +16,7 @@
     replica.tokens             clients' access tokens
     replica.members            changes of members and of the leader
     replica.backups            the files that a backup copies
+    replica.restores           saved streams that are staged and published
     replica.status             the health of the node and its cluster
 
 Everything here runs on the event loop.
@@ -47,9 +49,11 @@ from .api.probe import WriteProbe
 from .api.producer_listings import ProducerListings
 from .api.producers import Producers
 from .api.reads import Reads
+from .api.restores import Restores
 from .api.status import Status
 from .api.stream_sizes import StreamSizes
 from .api.tokens import Tokens
+from .api.topics import Topics
 from .api.writes import Writes
 from .config import Limits, ReplicaConfig, Timing, copy_settings
 from .engine.assembly import assemble
@@ -112,9 +116,12 @@ class Replica:
             self._cpu.start()
         self._opening = asyncio.Lock()
         self._is_stopping = False
+        self._outdated_in_stop: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Future that resolves if the engine ends during `stop`, and so takes no checkpoint."""
         self._alarms = Alarms()
         self.reads = Reads()
         self.writes = Writes(config.limits, self.reads)
+        self.topics = Topics(self.writes, self.reads)
         self.producers = Producers(self.writes)
         self.groups = Groups(self.writes, self.reads)
         self.open_transactions = OpenTransactions(self.writes, self.groups)
@@ -125,9 +132,10 @@ class Replica:
         self.applications = Applications(self.writes, self.reads, self.groups, self.jobs)
         self.dead_letters = DeadLetters(self.writes, self.reads)
         self.letter_counts = LetterCounts(self.dead_letters, self.reads)
-        self.indexes = Indexes(self.writes, self.reads)
+        self.indexes = Indexes(self.writes, self.reads, self.topics)
         self.tokens = Tokens(self.writes, self.reads)
         self.backups = Backups(self.writes, files)
+        self.restores = Restores(self.writes)
         self.status = Status(config, self._peers)
         self.logged_status = self.status.cluster
         """The source of the status whose findings are logged; the owner may add its own facts."""
@@ -200,6 +208,7 @@ class Replica:
         for part in (
             self.reads,
             self.writes,
+            self.topics,
             self.producers,
             self.groups,
             self.open_transactions,
@@ -213,6 +222,7 @@ class Replica:
             self.indexes,
             self.tokens,
             self.backups,
+            self.restores,
             self.status,
             self.members,
             self.probe,
@@ -223,6 +233,8 @@ class Replica:
     def _schedule_reopen(self) -> None:
         self._engine.core.stop_serving()
         self._engine.stop()
+        if self._is_stopping:
+            resolve(self._outdated_in_stop)
         self._reopening = asyncio.get_running_loop().create_task(self._reopen())
 
     async def _reopen(self) -> None:
@@ -306,6 +318,7 @@ class Replica:
     async def _checkpoint(self) -> None:
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.failed.add_done_callback(lambda _: resolve(ended))
+        self._outdated_in_stop.add_done_callback(lambda _: resolve(ended))
         self._engine.background.save_before_exit(lambda: resolve(ended))
         await ended
 

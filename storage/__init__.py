@@ -24,10 +24,8 @@ from .errors import (
     WrongFormat,
 )
 from .filesystem import OS_FILES, File, FileSystem
-from .folder.data_folder import DataFolder
 from .library.log import Log, compact
 from .log.state import LogConfig, LogState
-from .wal.wal import Entry, Wal
 
 __all__ = [
     "BATCH_BYTES_MAX",
@@ -38,8 +36,6 @@ __all__ = [
     "CorruptBatch",
     "Damaged",
     "DamagedBatch",
-    "DataFolder",
-    "Entry",
     "File",
     "FileSystem",
     "FolderLocked",
@@ -55,7 +51,6 @@ __all__ = [
     "StorageError",
     "StoredRecord",
     "UndecodableBatch",
-    "Wal",
     "WrongFormat",
     "build_batch",
     "compact",

@@ -7,6 +7,7 @@
     │   └── UnpacksTooLarge  their body decompresses to more than is allowed
     ├── Damaged              bytes that were known durable are missing or corrupt
     │   └── DamagedBatch     … a batch of a segment: names the offset to repair from
+    ├── LogTooShort          the write-ahead log is readable, but has lost its durable end
     ├── BadCopy              the bytes offered for a repair do not belong there
     ├── FolderLocked         another process has the folder
     ├── WrongFormat          the folder belongs to another version or another node
@@ -84,6 +85,10 @@ class DamagedBatch(Damaged):
         self.offset = offset
         self.side: int | None = None
         """The id of the damaged staging stream, if the read followed a segment reference."""
+
+
+class LogTooShort(StorageError):
+    """The write-ahead log ends before its end mark. Its files were left as they are."""
 
 
 class BadCopy(StorageError):

@@ -79,7 +79,7 @@ def _load_sync_file_range() -> Callable[[int, int, int, int], int] | None:
         import ctypes  # here, because the library works in a Python without it
 
         function = ctypes.CDLL(None, use_errno=True).sync_file_range
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return None
     function.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
     return lambda *arguments: ctypes.get_errno() if function(*arguments) else 0

@@ -76,15 +76,18 @@ def with_notes(
 
 def _concerns(call: Call, fault: RequestFault) -> bool:
     """Return whether the call may append to the fault's stream, or commit for its group."""
+    # Not at the program's start, which imports this module before it can find the client's.
+    from ..client.partitions import first_partition, stored_name, topic_name
+
     if not call.writes:
         return False
     match [unquote(part) for part in call.path.split("/")[2:]]:
         case ["streams", stream, "records"]:
-            return fault.stream in (stream, stream.partition("@")[0])
+            return fault.stream in (first_partition(stream), topic_name(stream))
         case ["groups", group, "streams", _, "offset" | "jobs"]:
             return fault.group == group
         case ["tx"]:
-            name = fault.stream or fault.group or ""
+            name = stored_name(fault.stream or fault.group or "")
             return name.encode() in (call.body or b"")
     return False
 

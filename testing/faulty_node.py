@@ -26,7 +26,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ..commands.cli.main import main
 from ..commands.cli.node_command import quick_imports
@@ -50,7 +50,6 @@ with quick_imports():
     from ..storage import filesystem
     from . import faulty_reads, faulty_requests
 
-T = TypeVar("T")
 CONNECT_S: Final = 1.0
 """The time for which a node tries to connect to the leader before it gives up."""
 RECHECK_S: Final = 0.1
@@ -181,7 +180,7 @@ class FaultyForwarder(forward.Forwarder):
             raise ResponseLost("the leader changed") from error
 
 
-async def _cross_link(request: Request, send: Callable[[], Awaitable[T]]) -> T:
+async def _cross_link[T](request: Request, send: Callable[[], Awaitable[T]]) -> T:
     """Call `send` under the faults of the link to the leader."""
     leader = request.context.live_replica().status.leader_id or ""
     if leader in _faults.cut_off_from:

@@ -15,7 +15,7 @@ from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from .import_hooks import after_import
-from .request_fault import COMMIT, MOMENTS, RECORD, Note, RequestFault
+from .request_fault import BEFORE_COMMIT, COMMIT, MOMENTS, RECORD, Note, RequestFault
 
 if TYPE_CHECKING:
     from .background_work import BackgroundWork
@@ -32,10 +32,32 @@ def install_hooks(fault: RequestFault) -> None:
         _watch_calls(fault)
     if fault.kind == COMMIT:
         after_import("confluent_kafka", partial(_patch_confluent_kafka, fault))
+    if fault.kind in (BEFORE_COMMIT, COMMIT):
+        after_import("cute_logger.client.consumer.topic_consumer", partial(_note_starts, fault))
+
+
+def _note_starts(fault: RequestFault, module: ModuleType) -> None:
+    """Note the leases under which new groups commit their beginning, before any record."""
+    from ..client.consumer.consumer import Consumer
+
+    consumer_class: Any = Consumer
+    topic_class = module.TopicConsumer
+    commit_start, commit_starts = consumer_class._commit_start, topic_class._commit_starts
+
+    async def noted_start(consumer: Any, lease: Any, start: Any) -> None:
+        fault.note(Note.STARTING_LEASE, str(lease.number))
+        await commit_start(consumer, lease, start)
+
+    async def noted_starts(consumer: Any, partitions: list[str]) -> None:
+        for partition in partitions:
+            fault.note(Note.STARTING_LEASE, str(consumer._held.leases[partition].number))
+        await commit_starts(consumer, partitions)
+
+    consumer_class._commit_start, topic_class._commit_starts = noted_start, noted_starts
 
 
 def _patch_confluent_kafka(fault: RequestFault, module: Any) -> None:
-    """Note asynchronous commits, or under `cute_strict` wait for them as for the client's own."""
+    """Wait for asynchronous commits as for the client's own; in an unchecked test, note them."""
 
     class Consumer(module.Consumer):  # type: ignore[misc]
         def commit(self, *args: Any, **options: Any) -> Any:

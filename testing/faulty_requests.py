@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from aiohttp import web
 
+from ..client.partitions import first_partition
 from ..client.protocol.wire import BATCHES, LOG, MSGPACK
 from ..node.http.app import App
 from ..node.http.origin import FORWARDED
@@ -42,6 +43,7 @@ from ..replication.state.commands import (
     DropIndex,
     EndTransaction,
     MarkLetters,
+    PublishRestore,
     Transact,
     TrimStream,
     WorkJobs,
@@ -80,8 +82,8 @@ class Effects(NamedTuple):
     groups: Sequence[str] = ()
 
     def concern(self, fault: RequestFault) -> bool:
-        topics = map(base_stream_name, self.streams)
-        return fault.group in self.groups or fault.stream in (*self.streams, *topics)
+        names = *map(first_partition, self.streams), *map(base_stream_name, self.streams)
+        return fault.group in self.groups or fault.stream in names
 
 
 faults: Final[list[RequestFault]] = []
@@ -134,8 +136,13 @@ def _admit_vector(
 def _submit(engine: Engine, pending: PendingCommand) -> None:
     effects = _effects_of(engine, pending.commands[0])
     _note_command(pending.commands[0], effects)
-    for fault in filter(effects.concern, active(BEFORE_COMMIT)):
-        if fault.reach_moment():
+    moments = [
+        fault
+        for fault in filter(effects.concern, active(BEFORE_COMMIT, COMMIT, APPEND))
+        if not _commits_only_starts(engine, pending.commands[0], fault)
+    ]
+    for fault in moments:
+        if fault.kind == BEFORE_COMMIT and fault.reach_moment():
             _drop(fault, pending)
             return
     if fault_of_stream := next(filter(effects.concern, active(LOSE_APPENDS)), None):
@@ -143,9 +150,25 @@ def _submit(engine: Engine, pending: PendingCommand) -> None:
         return
     for fault in filter(effects.concern, active(LOSE_RESPONSES)):
         pending = _intercept(pending, partial(_hide_outcome, fault))
-    for fault in filter(effects.concern, active(COMMIT, APPEND)):
-        pending = _intercept(pending, partial(_interrupt_if_stored, fault))
+    for fault in moments:
+        if fault.kind != BEFORE_COMMIT:
+            pending = _intercept(pending, partial(_interrupt_if_stored, fault))
     _true_submit(engine, pending)
+
+
+def _commits_only_starts(engine: Engine, command: Command, fault: RequestFault) -> bool:
+    """Return whether a new group commits its beginning: a crash then would test nothing."""
+    match command:
+        case CommitOffset():
+            commits = [command]
+        case Transact(appends=[], jobs=[]):
+            commits = command.commits
+        case _:
+            return False
+    leases = fault.notes(Note.STARTING_LEASE)
+    positions = (engine.machine.groups.find(each.group, each.stream) for each in commits)
+    is_new = all(position is None or position.offset is None for position in positions)
+    return is_new and all(str(each.lease) in leases for each in commits)
 
 
 def _note_command(command: Command, effects: Effects) -> None:
@@ -166,7 +189,7 @@ def _note_command(command: Command, effects: Effects) -> None:
 def _changed_by(command: Command, effects: Effects) -> list[str]:
     """Return the names of the streams, groups and tokens whose reads the command changes."""
     match command:
-        case CreateStream() | AlterStream() | TrimStream() | DeleteStream():
+        case CreateStream() | AlterStream() | TrimStream() | DeleteStream() | PublishRestore():
             return [command.name]
         case CreateIndex() | DropIndex() | MarkLetters():
             return [command.stream]

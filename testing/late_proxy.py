@@ -12,6 +12,7 @@ from typing import Final, Literal, Self, TypeAlias
 from urllib.parse import urlsplit
 
 from ..common.frames import PREAMBLE
+from ..common.tls.handshakes import stop_listening
 
 Fate: TypeAlias = Literal["pass", "hold", "lose response"]
 """The treatment of a write. Unless it passes, the proxy closes the client's connection."""
@@ -47,7 +48,7 @@ class LateProxy:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._server.close()
+        await stop_listening(self._server)
         for task in self._connections:
             task.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
@@ -65,6 +66,7 @@ class LateProxy:
         task = asyncio.create_task(self._serve(reader, writer))
         self._connections[task] = None
         task.add_done_callback(self._connections.pop)
+        task.add_done_callback(lambda _: writer.close())  # it may be cancelled before it begins
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, EOFError):

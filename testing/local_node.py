@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import signal
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from math import inf
-from subprocess import PIPE, Popen, TimeoutExpired
+from subprocess import TimeoutExpired
 from typing import Final
 
 from ..commands.local_cluster import NodeLayout, node_command, open_log
+from .node_process import FAULTY_NODE, ChildProcess, start_process
 from .platforms import wait_until_stopped
 from .request_fault import LOSSES, RequestFault
 
@@ -34,8 +34,8 @@ class LocalNode:
         self._link_delays_s: Mapping[str, float] = {}
         self._clock_shift_ns = 0
         self._request_faults: list[RequestFault] = []
-        self._command = node_command("cute_logger.testing.faulty_node", place, places)
-        self._process: Popen[bytes] | None = None
+        self._command = node_command(FAULTY_NODE, place, places)
+        self._process: ChildProcess | None = None
         self._unconfirmed = 0
         """Number of fault updates that the node's process has not acknowledged yet."""
 
@@ -57,24 +57,21 @@ class LocalNode:
         """Start the process if it does not run, without waiting for it."""
         if self.is_running:
             return
+        is_restart = self._process is not None
+        self.kill()  # a process that has ended by itself still has its pipes
         with open_log(self.place) as log:
-            self._process = Popen(  # noqa: S603  # the product's own command
-                self._command,
-                bufsize=0,
-                stdin=PIPE,
-                stdout=PIPE,
-                stderr=log,
-                env={name: text for name, text in os.environ.items() if name[:5] != "CUTE_"},
-                process_group=0,  # a terminal's Ctrl-C is for the tests alone
-            )
+            self._process = start_process(self.place.id, self._command, log, is_restart=is_restart)
         self._unconfirmed = 0
         self._send_faults()
 
     def kill(self) -> None:
         """Kill the process as `kill -9` does, and wait until it is gone."""
         if self._process is not None:
-            self._process.kill()
-            self._process.communicate()
+            self._process.send_signal(signal.SIGKILL)
+            self._process.wait()
+            for pipe in (self._process.stdin, self._process.stdout):
+                assert pipe is not None
+                pipe.close()
             self.is_paused = False
 
     def stop(self) -> None:
@@ -84,7 +81,7 @@ class LocalNode:
             and self.is_running
             and not (self.is_paused or self.has_hung_disk)
         ):
-            self._process.terminate()
+            self._process.send_signal(signal.SIGTERM)
             with suppress(TimeoutExpired):
                 self._process.wait(STOP_S)
         self.kill()

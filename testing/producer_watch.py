@@ -21,7 +21,7 @@ def producer_hooks(module: ModuleType, faults: FaultList) -> list[tuple[Any, str
     from asyncio import CancelledError, Future
 
     producer = module.BatchingProducer
-    true_flush = producer.flush
+    true_drain = producer._drain
     true_remove_listener = module.SentFuture._remove_listener
 
     def remove_listener(future: Any, key: object) -> Any:
@@ -29,10 +29,10 @@ def producer_hooks(module: ModuleType, faults: FaultList) -> list[tuple[Any, str
             _note_abandoned_wait(faults)
         return true_remove_listener(future, key)
 
-    @wraps(true_flush)
-    async def flush(self: Any) -> None:
+    @wraps(true_drain)
+    async def drain(self: Any) -> None:
         try:
-            await true_flush(self)
+            await true_drain(self)
         except CancelledError:
             _note_abandoned_wait(faults)
             raise
@@ -52,7 +52,7 @@ def producer_hooks(module: ModuleType, faults: FaultList) -> list[tuple[Any, str
 
     return [
         (module.SentFuture, "_remove_listener", remove_listener),
-        (producer, "flush", flush),
+        (producer, "_drain", drain),
         (producer, "send", watched(producer.send)),
         (producer, "send_many", watched(producer.send_many)),
     ]

@@ -44,7 +44,7 @@ if shadowed:
 _WATCH_CLIENTS: Final = """
 try:
     from cute_logger.testing.client_watch import watch_program
-except (ImportError, SyntaxError):  # another Python, or an older release
+except (ImportError, SyntaxError):  # another Python, or no such package
     pass
 else:
     watch_program({path!r})

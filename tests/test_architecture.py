@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from cute_logger.replication import levels
 from support.machines import PACKAGES, ROOT
 from tools.reference.pages import PAGES as REFERENCE
 
@@ -64,7 +65,11 @@ def test_tour_names_only_what_its_files_define() -> None:
     ("package", "code"),
     [
         ("replication/raft", "replication/raft"),
-        ("client", "client client/producer client/transport"),
+        (
+            "client",
+            "client/api client/consumer client/work client/global_order"
+            " client client/producer client/transport",
+        ),
     ],
 )
 def test_tables_of_rules_name_existing_code_and_tests(package: str, code: str) -> None:
@@ -94,7 +99,7 @@ def check_rule(row: str, owners: dict[str, object], tests: str) -> None:
 def test_rules_of_sequences_name_existing_code_and_tests() -> None:
     page = (ROOT / "node/DESIGN.md").read_text()
     table = page.split("| client that needs it |\n|---|---|---|---|\n")[1].split("\n\n")[0]
-    tests = "".join(file.read_text() for file in (ROOT / "tests/node/kafka").glob("*.py"))
+    tests = "".join(file.read_text() for file in (ROOT / "tests/node").rglob("*.py"))
     owners = {}
     for path in (
         "node.kafka.broker",
@@ -122,3 +127,31 @@ def test_each_where_do_i_change_row_names_one_file() -> None:
 def test_generated_reference_is_current(page: Path) -> None:
     """Each setting, metric, error and command is described only where it is defined."""
     assert page.read_text() == REFERENCE[page](), "run `make docs` and commit what it changes"
+
+
+LEVELS_BEFORE_THE_RISE = {
+    "replication/engine/clocks.py": {"LOG_TIME"},
+    "replication/engine/engine.py": {"LOG_TIME", "LIFTED_FENCES"},
+    "replication/engine/forced_recovery.py": {"FENCING"},
+    "replication/streams/global_order/order.py": {"GLOBAL_ORDER"},
+}
+"""The code outside apply that meets a state below the base level, and the levels that it asks for.
+
+It runs until the leader's rise is applied, or on a stopped folder.
+"""
+
+
+def test_only_apply_asks_for_a_level_up_to_the_base() -> None:
+    past = {
+        name
+        for name, value in vars(levels).items()
+        if isinstance(value, int) and value <= levels.BASE_LEVEL and not name.endswith("_LEVEL")
+    }
+    found = {}
+    for module in MODULES:
+        path, source = module.relative_to(ROOT).as_posix(), module.read_text()
+        uses = re.findall(r"\blevels(?:\.| import )(\([^)]+\)|\w+(?:, \w+)*)", source)
+        names = past & {*re.findall(r"\w+", " ".join(uses))}
+        if names and not path.startswith(("replication/state/", "replication/model/")):
+            found[path] = names
+    assert found == LEVELS_BEFORE_THE_RISE

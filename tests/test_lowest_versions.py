@@ -24,9 +24,7 @@ from support.package_indexes import pip_settings
 from support.ports import free_ports
 from support.skips import require_programs
 
-pytestmark = [pytest.mark.slow]
-if sys.version_info < (3, 12):  # only the oldest Python has wheels of every lower bound
-    pytestmark.append(pytest.mark.interpreter)
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -42,8 +40,8 @@ DEVELOPMENT_EXTRAS = {
     "test-core",
 }
 NO_WHEELS = {"pysyncobj"}
-VERSION = "3.11" if sys.version_info < (3, 12) else "3.14"
-"""The Python under test: the oldest one, or else the newest that has wheels of all dependencies."""
+VERSION = PROJECT["requires-python"].removeprefix(">=")
+"""The Python under test; only the oldest one has wheels of every lower bound."""
 IS_OWN_PYTHON = sys.version.startswith(f"{VERSION}.")
 PYTHON = sys.executable if IS_OWN_PYTHON else f"python{VERSION}"
 
@@ -118,7 +116,6 @@ def object_storage() -> Iterator[dict[str, str]]:
     server.stop()
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="old versions lack wheels for this Python")
 def test_every_lower_bound_can_be_installed(environment: Path) -> None:
     (packages,) = environment.glob("lib/*/site-packages")
     found = distributions(path=[str(packages)])

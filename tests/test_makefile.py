@@ -44,7 +44,7 @@ def test_old_python_creates_no_environment(tmp_path):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.version_info = (3, 9, 6)")
     done = make(tmp_path, "up", f"PYTHON=PYTHONPATH=. '{sys.executable}'", "INSTALL=false")
     assert done.returncode != 0
-    assert "expected Python 3.11 or newer, got 3.9" in done.stderr
+    assert "expected Python 3.14 or newer, got 3.9" in done.stderr
     assert not (tmp_path / ".venv").exists()
 
 

@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 
 import cute_logger.client
 from support.machines import PACKAGES, ROOT
-from support.surface.released import released
+from support.releases import BY_VERSION
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +51,7 @@ def test_client_names_are_lazily_exported_from_the_package() -> None:
 
 
 def test_version_is_not_a_released_one() -> None:
-    assert PROJECT["version"] not in {fact.version for fact in released()}, "raise it"
+    assert PROJECT["version"] not in BY_VERSION, "raise it"
 
 
 def names_of(requirements: list[str]) -> set[str]:

@@ -1,8 +1,7 @@
-"""Each row of the table of releases agrees with Git, the manual and the recorded data."""
+"""Each row of the table of releases agrees with Git and the recorded data."""
 
 from __future__ import annotations
 
-import re
 import shutil
 import subprocess
 import sys
@@ -15,17 +14,10 @@ from data_folders import archives, backups, histories, level_7, positions
 
 from support.builds import command_of
 from support.data_folders import is_committed
-from support.released_changes import changes_of, only_lasting
 from support.releases import NO_HISTORY, RELEASES, unpack
 from support.suites import TESTS
 
 pytestmark = pytest.mark.pages
-
-
-def test_manual_lists_the_same_releases() -> None:
-    page = (TESTS.parent / "docs/upgrading.md").read_text()
-    rows = re.findall(r"^\| \[?([\d.]+)\S* \| (\d+) \| `(\w+)` \|$", page, re.MULTILINE)
-    assert rows[::-1] == [(each.version, str(each.level), each.commit) for each in RELEASES]
 
 
 def test_every_release_is_recorded() -> None:
@@ -47,14 +39,6 @@ def test_newest_row_has_the_version_and_level_of_its_commit(tmp_path: Path) -> N
 def test_mistyped_commit_fails_instead_of_skipping(tmp_path: Path) -> None:
     with pytest.raises(subprocess.CalledProcessError):
         unpack(replace(RELEASES[-1], commit="0" * 12), tmp_path)
-
-
-def test_next_release_inherits_only_lasting_changes() -> None:
-    text = changes_of(RELEASES[-1]).read_text()
-    text = text.replace("[excluded]\n", '[excluded]\n"test_a.py" = "corrected: a result"\n')
-    tables = tomllib.loads(only_lasting(text))
-    assert {reason.split(":")[0] for reason in tables.pop("excluded").values()} == {"internal"}
-    assert tables == {"moved": {}, "renamed": {}, "reworded": {}}
 
 
 def test_copy_without_history_skips(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from markdown_it import MarkdownIt
 
-from support.releases import NO_HISTORY
+from support.releases import NO_HISTORY, RELEASES
 from tools import site
 from tools.reference.pages import PAGES
 
@@ -22,6 +22,7 @@ pytestmark = pytest.mark.pages
 VERSION = re.compile(
     r"(?<!aiokafka )(?<![\d.])0\.\d+\.0\b|feature\s+level(?:\]\(\S+\))?\s+\d", re.IGNORECASE
 )
+COMMIT = re.compile(r"\b[0-9a-f]{7,40}\b")
 
 
 @pytest.fixture(scope="module")
@@ -82,30 +83,31 @@ def test_links_hold_and_each_page_of_the_menu_is_in_llms_txt(built: None) -> Non
     assert not [*dead_links()]  # Zensical looks at those to pages alone
 
 
-def test_only_the_upgrade_pages_name_a_release_or_a_feature_level() -> None:
+def test_only_the_upgrade_guide_names_a_release_or_a_feature_level() -> None:
     found = (
         site.ROOT / "README.md",
         *site.ROOT.glob("docs/**/*.md"),
         *site.ROOT.glob("deploy/*.md"),
     )
-    pages = {*found} - {
-        *PAGES,
-        site.ROOT / "docs/upgrading.md",
-        *site.ROOT.glob("docs/releases/*.md"),
-    }
+    pages = {*found} - {*PAGES, site.ROOT / "docs/upgrading.md"}
     assert len(pages) > 40
     named = [(page.name, each) for page in pages for each in VERSION.findall(page.read_text())]
-    assert named == [("second-site.md", "0.12.0")]  # its example would stop a rollback
+    assert not named
 
 
 def test_the_manual_describes_its_own_checkout() -> None:
     version = tomllib.loads((site.ROOT / "pyproject.toml").read_text())["project"]["version"]
     changelog = (site.ROOT / "CHANGELOG.md").read_text()
-    assert re.findall(r"^## ([\d.]+)", changelog, re.MULTILINE)[0] == version
+    assert re.findall(r"^## ([\d.]+)", changelog, re.MULTILINE) == [version]
     assert "unreleased" not in changelog.lower()
+    assert not COMMIT.findall((site.ROOT / "docs/install.md").read_text())
+
+
+def test_the_upgrade_guide_names_the_previous_release_and_its_commit() -> None:
+    previous = RELEASES[-1]
     upgrading = (site.ROOT / "docs/upgrading.md").read_text()
-    assert re.findall(r"\[([\d.]+)\].*this checkout", upgrading) == [version]
-    assert not re.findall(r"\b[0-9a-f]{7,40}\b", (site.ROOT / "docs/install.md").read_text())
+    assert re.findall(r"previous release\*\*, which is ([\d.]+)\.", upgrading) == [previous.version]
+    assert COMMIT.findall(upgrading) == [previous.commit]
 
 
 def dead_links() -> Iterator[tuple[Path, str]]:

@@ -96,13 +96,14 @@ def test_machines_are_excused_on_a_python_that_the_system_lacks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(machines, "PYTHON", "/usr/bin/python3.0")
+    monkeypatch.setattr(machines, "PYTHON", None)
     assert excuse_for(machines.why_not(), [])
 
 
 def run_ci(folder: Path, scripts: dict[str, str]) -> subprocess.CompletedProcess[str]:
     """Run a copy of `.ci/run`, with shell scripts in place of the programs that it starts."""
     shutil.copytree(TESTS.parent / ".ci", folder / ".ci")
+    shutil.copy(TESTS.parent / ".python-version", folder)
     (folder / "bin").mkdir()
     idle = dict.fromkeys(("apt-get", "dpkg-query", "make", "micromamba", "sleep"), "")
     for name, script in (idle | {"id": "echo 0"} | scripts).items():

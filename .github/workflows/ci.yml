@@ -18,7 +18,7 @@ jobs:
       matrix:
         part: [core, surroundings, pythons]
     container:
-      image: buildpack-deps:bookworm
+      image: python:3.14-bookworm
       options: --init --privileged  # the fault tests create network namespaces and file systems
     steps:
       - uses: actions/checkout@v5
@@ -27,7 +27,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - uses: actions/setup-node@v4
         with:
-          node-version: 20  # the JavaScript example needs it, and Debian 12 has 18
+          node-version: 26  # the JavaScript example needs it, and Debian 12 has 18
       - run: git config --global --add safe.directory "$PWD"
       - name: Check that the history is whole, because .ci/run skips the tests of releases without it
         run: git cat-file -e 'c6088e5^{commit}'  # 0.1.0
@@ -38,7 +38,10 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
-      - run: pipx install '.[node]'
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - run: pip install '.[node]'
       - run: tests/deploy/with_docker.sh
 
   macos:
@@ -48,7 +51,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: pip install --constraint constraints.txt '.[parquet,sim,test-core]'
       - run: pytest tests/platforms -k darwin
 
@@ -59,15 +62,15 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - uses: Vampire/setup-wsl@v6
         with:
           distribution: Ubuntu-24.04
-          additional-packages: python3-venv
+          additional-packages: pipx
       - run: pip install --constraint constraints.txt '.[parquet,test-core]'
       - name: Install the nodes in WSL 2
         shell: wsl-bash {0}
-        run: python3 -m venv ~/cute && ~/cute/bin/pip install --constraint constraints.txt .
+        run: pipx run uv venv --seed ~/cute && ~/cute/bin/pip install --constraint constraints.txt .
       - name: Test the client and the commands against them
         shell: bash
         env:
@@ -83,6 +86,9 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make dist
       - name: Check that the tag names the version
         run: ls dist/*-"${GITHUB_REF_NAME#v}".tar.gz

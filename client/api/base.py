@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from operator import itemgetter
 from os import PathLike, environ
@@ -15,8 +15,10 @@ from ...common.defaults import DEFAULT_SERVERS
 from ...common.health.status import is_starting_alone
 from ..arguments import (
     checked_application_name,
+    checked_choice,
     checked_count,
     checked_items,
+    checked_min_index,
     checked_timeout,
     checked_token,
 )
@@ -27,8 +29,9 @@ from ..protocol import wire
 from ..transport.call import Call
 from ..transport.caller import ClusterCaller
 from ..transport.endpoints import Endpoints, ReadFrom
-from ..transport.freshness import NO_SESSION
+from ..transport.freshness import CONSISTENCIES, NO_SESSION, UNBOUNDED, Freshness
 from ..transport.retry import Attempts
+from ..transport.routes import Routes
 from ..transport.trust import load_ca_context
 from ..transport.urls import with_listed_tls
 from .partial_results import PartialResults
@@ -87,6 +90,8 @@ class Calls:
         self._caller = ClusterCaller(
             endpoints, trust, checked_token(token), checked_application_name(application_name)
         )
+        self._default_consistency = "local" if read_from == "followers" else "linearizable"
+        self._routes = Routes(self._caller)
         self._partial = PartialResults(self._caller, self._timeout, is_strict=strict)
 
     async def __aenter__(self) -> Self:
@@ -127,21 +132,46 @@ class Calls:
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         return Attempts(monotonic() + seconds + extra_s)
 
+    def _consistency(
+        self, named: str | None, *, is_local: bool = False, choices: tuple[str, ...] = CONSISTENCIES
+    ) -> str:
+        """Return the consistency of a read: the one that the caller has named, or else the default.
+
+        `is_local` is True for a read that waits for an index or for records, or has a cursor.
+        Raises ValueError.
+        """
+        if named is None:
+            return "local" if is_local else self._default_consistency
+        checked_choice("consistency", named, choices)
+        return named
+
     def _consistency_params(
-        self, consistency: str = "local", max_lag_ms: int | None = None, after: int | None = None
+        self, consistency: str | None, max_lag_ms: int | None = None, after: int | None = None
     ) -> dict[str, wire.Parameter]:
         """Return the query parameters that say how up to date a node must be to serve a read.
 
         `after` is an index from the caller. The call's `Freshness` adds the session token.
         """
-        params: dict[str, wire.Parameter] = {}
-        if consistency != "local":
-            params["consistency"] = consistency
+        params: dict[str, wire.Parameter] = {
+            "consistency": self._consistency(consistency, is_local=after is not None)
+        }
         if max_lag_ms is not None:
             params["max_lag_ms"] = checked_count("max_lag_ms", max_lag_ms)
         if after is not None:
             params["after"] = checked_count("after", after)
         return params
+
+    def _description_call(
+        self,
+        path: str,
+        consistency: str | None = None,
+        after: int | None = None,
+        query: Mapping[str, wire.Parameter] | None = None,
+    ) -> Call:
+        """Return the read of a description or a listing, for these arguments of the caller's."""
+        level = self._consistency(consistency, is_local=after is not None, choices=UNBOUNDED)
+        freshness = Freshness(checked_min_index(after))
+        return Call.read(path, {**(query or {}), "consistency": level}, freshness)
 
     async def _size_refusal(
         self, refusal: BatchTooLarge, largest: Iterable[tuple[str, int]]
@@ -152,7 +182,8 @@ class Calls:
         `largest` has pairs of a stream's name and the size of a record for it, in bytes.
         """
         for stream, size in dict(sorted(largest, key=itemgetter(1))).items():
-            call = Call.read(wire.build_path("v1", "streams", stream), freshness=NO_SESSION)
+            path = wire.build_path("v1", "streams", stream)
+            call = Call.read(path, {"consistency": "local"}, NO_SESSION)
             try:
                 info = await self._caller.call(call, self._new_attempts(None), stream_info_from)
             except CuteError:

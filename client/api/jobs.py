@@ -7,17 +7,15 @@ import sys
 from time import monotonic
 from typing import Literal
 
-from ..arguments import checked_count, checked_group, checked_min_index, checked_stream
+from ..arguments import checked_count, checked_group, checked_stream
+from ..errors import PartitionRequired
 from ..models.groups import GroupPosition
 from ..models.jobs import JobInfo, jobs_from
 from ..models.streams import Page, StreamInfo
 from ..protocol import wire
-from ..transport.call import Call
-from ..transport.freshness import Freshness
 from ..transport.retry import Backoff
 from .dead_letters import DeadLetterCalls
 from .groups import GroupCalls
-from .listings import list_streams
 from .topic import Topic, covers_topic
 
 PAGE_JOBS = 1_000
@@ -35,6 +33,7 @@ class JobCalls(GroupCalls, DeadLetterCalls):
         *,
         offset: int = 0,
         limit: int | None = None,
+        consistency: str | None = None,
         after: int | None = None,
         timeout: float | None = None,
     ) -> list[JobInfo]:
@@ -42,7 +41,7 @@ class JobCalls(GroupCalls, DeadLetterCalls):
 
         These are jobs that are free, taken, delayed, or blocked by an earlier one with the same
         key. Records that no worker has reached yet are left out. Raises UnknownGroup,
-        UnknownStream.
+        UnknownStream; PartitionRequired for a topic's name, since offsets belong to a partition.
         """
         names = ("groups", checked_group(group), "streams", checked_stream(stream), "jobs")
         path, attempts = wire.build_path("v1", *names), self._new_attempts(timeout)
@@ -52,12 +51,13 @@ class JobCalls(GroupCalls, DeadLetterCalls):
         while left:
             count = min(left, PAGE_JOBS)
             query = {"offset": offset, "limit": count}
-            call = Call.read(path, query, Freshness(checked_min_index(after)))
+            call = self._description_call(path, consistency, after, query)
             page = await self._caller.call(call, attempts, jobs_from)
             found += page
             if len(page) < count:
                 break
             offset, left = page[-1].offset + 1, left - count
+            consistency, after = "local", self._caller.session.token
         return found
 
     async def wait_for_jobs(
@@ -71,12 +71,27 @@ class JobCalls(GroupCalls, DeadLetterCalls):
         """Wait until `group` has done all jobs of `stream`, or made dead letters of them.
 
         That includes delayed jobs, and those that are added meanwhile. It also works for a group of
-        consumers. With `partition="all"` it covers all partitions of a topic. Raises TimeoutError
-        after `timeout` seconds, by default the client's; UnknownStream.
+        consumers, and covers all partitions of a topic. Raises TimeoutError after `timeout`
+        seconds, by default the client's; UnknownStream; and without `partition="all"`,
+        PartitionRequired as `work` does.
         """
-        find_backlog = self._backlog_in_topic if covers_topic(partition) else self._backlog_in
+        topic = self._topic_for(stream, group, partition)
         deadline, backoff, rounds = self._new_attempts(timeout).deadline, Backoff(0.01, 0.5), 0
-        while backlog := await find_backlog(stream, group, max(deadline - monotonic(), 1.0)):
+
+        async def find_backlog() -> str | None:
+            left_s = max(deadline - monotonic(), 1.0)
+            if topic is None:
+                return await self._backlog_in(stream, group, left_s)
+            if topic.is_plain:
+                try:
+                    return await self._backlog_in(stream, group, left_s)
+                except PartitionRequired as refusal:
+                    topic.note_refusal(refusal)
+                if not rounds:  # otherwise the group's members may be about to find the partitions
+                    await topic.check_offsets(left_s)
+            return await _backlog_in_topic(topic, left_s)
+
+        while backlog := await find_backlog():
             if (left_s := deadline - monotonic()) <= 0:
                 raise TimeoutError(f"timed out waiting for group {group}: {backlog}")
             await asyncio.sleep(min(backoff.pause_s(rounds), left_s))
@@ -84,19 +99,31 @@ class JobCalls(GroupCalls, DeadLetterCalls):
 
     async def _backlog_in(self, stream: str, group: str, timeout: float) -> str | None:
         at = await self._fetch_position(group, stream, "linearizable", timeout)
-        bounds = at or await self.read_page(stream, -1, limit=1, timeout=timeout)
+        bounds = at or await self.read_page(
+            stream, -1, limit=1, consistency="linearizable", timeout=timeout
+        )
         return _describe_backlog(stream, bounds)
 
-    async def _backlog_in_topic(self, stream: str, group: str, timeout: float) -> str | None:
-        topic = Topic(self, checked_stream(stream), checked_group(group))
-        bounds: dict[str, _Bounds] = {**await topic.positions("linearizable", timeout)}
-        await topic.refresh(timeout)
-        if not bounds.keys() >= set(topic.partitions):
-            call = Call.read(wire.build_path("v1", "streams"))
-            listed = await list_streams(self._caller, call, stream, self._new_attempts(timeout))
-            bounds = {**{info.name: info for info in listed}, **bounds}
-        names = [name for name in topic.partitions if name in bounds]
-        return next(filter(None, (_describe_backlog(name, bounds[name]) for name in names)), None)
+    def _topic_for(
+        self, stream: str, group: str, partition: str | None, min_index: int = 0
+    ) -> Topic | None:
+        """Return the topic that a call's arguments mean; None if they name one partition."""
+        is_implied = not covers_topic(partition)
+        name = checked_stream(stream)
+        if is_implied and "@" in name:
+            return None
+        return Topic(self, name, checked_group(group), min_index, is_implied=is_implied)
+
+
+async def _backlog_in_topic(topic: Topic, timeout: float) -> str | None:
+    bounds: dict[str, _Bounds] = {**await topic.positions("linearizable", timeout)}
+    await topic.refresh(timeout)
+    if not bounds.keys() >= set(topic.partitions):
+        bounds = {**await topic.streams(timeout), **bounds}
+    for name in topic.partitions:
+        if name in bounds and (backlog := _describe_backlog(topic.name_of(name), bounds[name])):
+            return backlog
+    return None
 
 
 def _describe_backlog(stream: str, bounds: _Bounds) -> str | None:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from ...common.headers import to_mapping
 from ...common.moments import NOT_BEFORE
-from ..errors import IdempotencyConflict, Refused
+from ..errors import IdempotencyConflict, PartitionRequired, Refused
 from ..record import Record
 from ..transport.caller import ClusterCaller
 from ..transport.retry import Attempts
@@ -39,7 +39,7 @@ async def with_original_headers(
     """Return `records` with the headers `names` of the original append at `first_offset`.
 
     If `is_delayed`, they also get its due time. They stay as they are if the original cannot be
-    read. Raises `conflict` if a key or value differs.
+    read. Raises `conflict` if a key or value differs; PartitionRequired for a topic's name.
     """
     if not (names or is_delayed):
         return [*records]
@@ -50,6 +50,8 @@ async def with_original_headers(
         options = ReadOptions(offset, limit, until=end, consistency="linearizable")
         try:
             page = await request_page(caller, stream, options, Attempts(deadline), is_exact=True)
+        except PartitionRequired:
+            raise
         except Refused as refusal:
             conflict.add_note(f"The original records could not be compared: {refusal.detail}")
             break

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..arguments import checked_count, checked_items, checked_min_index
+from ..arguments import checked_count, checked_items
 from ..errors import Refused
 from ..models.tokens import TokenInfo, secret_from, tokens_from
 from ..protocol import wire
 from ..transport.call import Call
-from ..transport.freshness import Freshness
 from .base import Calls
 
 
@@ -53,12 +52,14 @@ class TokenCalls(Calls):
         return await self._caller.call(call, self._new_attempts(timeout), secret_from)
 
     async def tokens(
-        self, *, after: int | None = None, timeout: float | None = None
+        self,
+        *,
+        consistency: str | None = None,
+        after: int | None = None,
+        timeout: float | None = None,
     ) -> list[TokenInfo]:
         """Return all access tokens, without their secrets."""
-        call = Call.read(
-            wire.build_path("v1", "tokens"), freshness=Freshness(checked_min_index(after))
-        )
+        call = self._description_call(wire.build_path("v1", "tokens"), consistency, after)
         return await self._caller.call(call, self._new_attempts(timeout), tokens_from)
 
     async def revoke_token(self, name: str, *, timeout: float | None = None) -> None:

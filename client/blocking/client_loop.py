@@ -9,13 +9,10 @@ import selectors
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
-from ..native import start_thread, unpatched_attribute
+from ..native import EndingThreads, start_thread, unpatched_attribute
 from ..transport.lifetime import BackgroundLoop
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 HELPER_THREADS_MAX = 8
 """Maximum number of threads that resolve names and compress at once."""
@@ -31,6 +28,7 @@ class ClientLoop(asyncio.SelectorEventLoop, BackgroundLoop):
     def __init__(self) -> None:
         super().__init__(_new_selector())
         self._helper_threads = asyncio.Semaphore(HELPER_THREADS_MAX)
+        self.finished_helpers = EndingThreads()
 
     def _make_self_pipe(self) -> None:
         """Make the loop's wake-up sockets; gevent's would belong to the creating thread's hub."""
@@ -66,7 +64,7 @@ class ClientLoop(asyncio.SelectorEventLoop, BackgroundLoop):
         resolve = unpatched_attribute("socket", "getaddrinfo")
         return await self.run_in_executor(None, lambda: resolve(host, port, **options))
 
-    def run_in_executor(
+    def run_in_executor[T, *Ts](
         self,
         executor: concurrent.futures.Executor | None,
         func: Callable[[*Ts], T],
@@ -74,7 +72,7 @@ class ClientLoop(asyncio.SelectorEventLoop, BackgroundLoop):
     ) -> asyncio.Future[T]:
         return self.create_task(self._run_in_thread(lambda: func(*args)))
 
-    async def _run_in_thread(self, func: Callable[[], T]) -> T:
+    async def _run_in_thread[T](self, func: Callable[[], T]) -> T:
         """Run `func` on a new real thread.
 
         An executor's threads would be greenlets under gevent, it takes no work while Python exits,
@@ -89,10 +87,15 @@ class ClientLoop(asyncio.SelectorEventLoop, BackgroundLoop):
 
         async with self._helper_threads:
             try:
-                start_thread(run)
+                thread = start_thread(run)
             except RuntimeError:  # no thread is available, as while Python exits
+                thread = None
                 run()
-            return await done
+            try:
+                return await done
+            finally:
+                if not done.cancelled():  # an abandoned resolver may block for seconds
+                    self.finished_helpers.add(thread)
 
 
 def _new_selector() -> selectors.BaseSelector:
@@ -100,7 +103,7 @@ def _new_selector() -> selectors.BaseSelector:
     return selector
 
 
-def _call_capturing_error(func: Callable[[], T]) -> tuple[T | None, Exception | None]:
+def _call_capturing_error[T](func: Callable[[], T]) -> tuple[T | None, Exception | None]:
     try:
         return func(), None
     except Exception as error:

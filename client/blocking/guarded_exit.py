@@ -5,9 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any, Protocol, cast
 
 
 class Guarded(Protocol):
@@ -33,7 +31,7 @@ class _GuardedExit:
         return bound
 
 
-def guarded_exit(method: F) -> F:
+def guarded_exit[F: Callable[..., Any]](method: F) -> F:
     """Decorate the `__exit__` of a `Guarded` class: if a `with` statement ends while `_exit_guard`
     is still set, `_exit_was_skipped` is called.
     """

@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 
 from ..forks import after_fork
 from ..loggers import set_thread_filter, thread_filter
-from ..native import start_thread, thread_id, unpatched_attribute
+from ..native import EndingThreads, start_thread, thread_id, unpatched_attribute
 from .process_end import Hooks, process_end
 from .stderr import write_line
 
@@ -51,6 +51,7 @@ class LogRelay:
         self._turn: threading.Lock
         """A lock held by the thread that calls the handlers. No thread waits for it."""
         self._handling_thread: int | None = None
+        self._threads = EndingThreads()
         self._has_no_thread = False
         self._dropped = 0
         self._reported = 0
@@ -78,7 +79,7 @@ class LogRelay:
         _relays[self] = None
         if len(self._queue) == 1 or self._has_no_thread:
             try:
-                start_thread(self._handle_all)
+                self._threads.add(start_thread(self._handle_all))
             except RuntimeError:  # no thread is available, as while Python exits
                 self._has_no_thread = True
                 return
@@ -103,7 +104,7 @@ class LogRelay:
         try:
             self.current = record
             context.run(logging.getLogger(record.name).handle, record)
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             write_line(sys.stderr, f"a log handler has failed:\n{traceback.format_exc()}")
         finally:
             self.current = None
@@ -116,12 +117,13 @@ class LogRelay:
             write_line(sys.stderr, f"client log records dropped for slow handlers: {count}")
 
     def flush(self, seconds: float) -> bool:
-        """Return True once all records are handled, or False after `seconds`.
+        """Return True once all records are handled and their threads have ended, or False after
+        `seconds`.
 
         The caller handles those for which no thread could be started.
         """
         deadline = time.monotonic() + seconds
-        while self._queue and self._handling_thread != thread_id():
+        while (self._queue or self._threads.alive()) and self._handling_thread != thread_id():
             if self._has_no_thread:
                 self._handle_all()
             if time.monotonic() >= deadline:

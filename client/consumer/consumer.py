@@ -6,7 +6,6 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
-from contextvars import Context
 from dataclasses import replace
 from itertools import islice
 from types import TracebackType
@@ -21,10 +20,9 @@ from ..generated_keys import GeneratedKey
 from ..iterators import mark_retrieved
 from ..loggers import get_logger
 from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
-from ..partitions import consumer_context
 from ..record import Record
 from ..uptime import uptime_s
-from .held_lease import NOTICE_S, HeldLease, Standby
+from .held_lease import NOTICE_S, POLL_S, HeldLease, Standby
 
 _log = get_logger(__name__)
 
@@ -72,13 +70,14 @@ class Consumer:
     The loop raises LeaseLost if another member has taken over, Gap if records were removed before
     they were read, UnknownStream if the stream was deleted (with `replaced_by` if it was recreated
     or restored), and SessionLost or UnknownStream if the cluster was restored. A restore keeps the
-    group's offset: to rebuild from the first record, commit that offset first.
+    group's offset: to rebuild from the first record, commit that offset first. If compaction has
+    removed unread tombstones, entering the block raises Gap too.
     """
 
     def __init__(
         self,
         log: GroupCalls,
-        follow: Callable[[Lease], AsyncGenerator[RecordPage, None]],
+        follow: Callable[[Lease], AsyncGenerator[RecordPage]],
         group: str,
         stream: str,
         member: str | None,
@@ -97,8 +96,7 @@ class Consumer:
         self._stream = stream
         self._held = HeldLease(log, group, stream, member)
         self._lease: Lease
-        self._pages: AsyncGenerator[RecordPage, None]
-        self._read_context: Context
+        self._pages: AsyncGenerator[RecordPage]
         self._next_page: asyncio.Future[RecordPage | None] | None = None
         self._unread: deque[Record] = deque()
         self._in_hand: Record | None = None
@@ -113,14 +111,22 @@ class Consumer:
         self.is_exhausted = False
         """True only if `until_empty` has ended the loop, and not `stop` or an error."""
 
+    def _with_on_gap(self, on_gap: Literal["raise", "skip"]) -> Self:
+        """Apply the readers' `on_gap` also to the tombstones that the group has missed."""
+        self._held.on_gap = on_gap
+        return self
+
     async def __aenter__(self) -> Self:
-        standby = Standby(self._group, lambda: self.is_stopped)
+        standby = self._new_standby()
         while True:
             try:
                 await self._enter(standby)
                 return self
             except CuteError as failure:
                 await standby.pause_after(failure)
+
+    def _new_standby(self) -> Standby:
+        return Standby(self._group, lambda: self.is_stopped)
 
     async def _enter(self, standby: Standby) -> None:
         """Acquire the lease and begin to renew it. After a failure, nothing is renewed."""
@@ -129,7 +135,6 @@ class Consumer:
             self._lease = lease = await self._start_at_end(lease, self._find_end)
         self._done = self._committed = None
         self._pages = self._follow(lease)
-        self._read_context = consumer_context(self._group)
         keeping = asyncio.create_task(self._held.keep_renewing(lease))
         self._upkeep = [keeping, asyncio.create_task(self._commit_periodically(keeping))]
         for task in self._upkeep:
@@ -149,13 +154,25 @@ class Consumer:
         try:
             offset = await end(lease)
             await self._log.commit_offset(
-                self._group, self._stream, offset, lease=lease, stream_id=lease.stream_id
+                self._group, lease.stream, offset, lease=lease, stream_id=lease.stream_id
             )
         except BaseException:
             with suppress(CuteError):
                 await self._held.release(LEAVING_S)
             raise
         return replace(lease, offset=offset)
+
+    async def _commit_start(self, lease: Lease, start: Progress) -> None:
+        """Commit a new group's start, so that a later run notices records that were removed."""
+        commit = TxCommit(
+            self._group, lease.stream, start.offset, lease, lease.stream_id, start.metadata
+        )
+        while True:
+            try:
+                return await self._send_commit(commit, None)
+            except CuteError as failure:
+                self._warn_or_raise(failure)
+            await asyncio.sleep(POLL_S)
 
     @shielded_cleanup
     async def __aexit__(
@@ -216,8 +233,7 @@ class Consumer:
 
         Returns fewer, or none, after `timeout` seconds; without one it waits until it has `size`.
         Returns an empty list once the consumer is stopped. `transact` marks the whole batch as
-        done. With `partition="all"` a batch ends before its 101st partition. Raises as the loop
-        does.
+        done. On a topic, a batch ends before its 101st partition. Raises as the loop does.
         """
         while True:  # the lease may run out between the two steps
             await self._wait_for_batch(size, timeout)
@@ -298,8 +314,7 @@ class Consumer:
                 "use a consumer as a context manager: with log.consume(…) as records"
             )
         if self._next_page is None:
-            read = anext(self._pages, None)
-            self._next_page = self._read_context.run(lambda: asyncio.ensure_future(read))
+            self._next_page = asyncio.ensure_future(anext(self._pages, None))
         # `wait` does not cancel the page: a caller that gives up leaves it to the next call.
         if not (fetch := self._next_page).done():
             await asyncio.wait({fetch, *self._upkeep}, return_when=asyncio.FIRST_COMPLETED)
@@ -368,7 +383,7 @@ class Consumer:
 
     def _commits_up_to(self, done: Progress) -> list[TxCommit]:
         (offset, metadata), lease = done, self._lease
-        return [TxCommit(self._group, self._stream, offset, lease, lease.stream_id, metadata)]
+        return [TxCommit(self._group, lease.stream, offset, lease, lease.stream_id, metadata)]
 
     def _mark_committed(self, done: Progress) -> None:
         self._committed = done
@@ -382,15 +397,18 @@ class Consumer:
             try:
                 await self._commit()
             except CuteError as failure:
-                if not failure.retryable:
-                    raise
-                _log.warning(
-                    "commit of group %s on stream %s failed, retrying: %s",
-                    self._group,
-                    self._stream,
-                    failure.detail,
-                    extra={"error": failure.detail},
-                )
+                self._warn_or_raise(failure)
+
+    def _warn_or_raise(self, failure: CuteError) -> None:
+        if not failure.retryable:
+            raise failure
+        _log.warning(
+            "commit of group %s on stream %s failed, retrying: %s",
+            self._group,
+            self._stream,
+            failure.detail,
+            extra={"error": failure.detail},
+        )
 
     async def _commit(self, timeout: float | None = None) -> None:
         done = self._done

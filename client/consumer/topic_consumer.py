@@ -2,14 +2,17 @@
 
 Its `Progress` counts the records in the order of their delivery. A commit translates that count
 into an offset for each partition.
+
+Unless the program says `partition="all"`, a plain stream is read as by a `Consumer`, and the count
+is its offset. If the stream gets partitions, the count continues from there.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -20,15 +23,16 @@ from ..api.groups import GroupCalls
 from ..api.topic import Topic
 from ..arguments import checked_count
 from ..concurrency import for_each
-from ..errors import CuteError, Gap
+from ..errors import CuteError, Gap, PartitionRequired
 from ..loggers import get_logger
-from ..models.groups import Lease, TxCommit
-from ..partitions import no_partition_warning
+from ..models.groups import GroupPosition, Lease, TxAppend, TxCommit, TxReceipt
+from ..partitions import first_partition
 from ..record import Record
 from ..tail.tail import Tail
-from .consumer import LEAVING_S, Consumer, Progress, RecordPage
+from .consumer import LEAVING_S, Progress, RecordPage
 from .held_lease import POLL_S, Standby
-from .topic_lease import TopicLease
+from .partition_consumer import PartitionConsumer, find_first_offset
+from .topic_lease import TopicLease, TopicStandby
 from .topic_pages import OpenTail, TopicPages, with_partition
 
 _log = get_logger(__name__)
@@ -49,7 +53,7 @@ class _SkippedGap(NamedTuple):
     """Number of records, of all partitions, that must be committed before the gap's end is."""
 
 
-class TopicConsumer(Consumer):
+class TopicConsumer(PartitionConsumer):
     """A `Consumer` that takes records from the partitions in turn, and each partition in order."""
 
     _held: TopicLease
@@ -61,16 +65,15 @@ class TopicConsumer(Consumer):
         open_tail: OpenTail,
         member: str | None,
         *,
-        starts_at_end: bool,
+        end: Callable[[Lease], Awaitable[int]] | None,
         until_empty: bool,
     ) -> None:
-        super().__init__(log, lambda _: self._rounds(), topic.group, topic.name, member)
+        super().__init__(
+            log, open_tail, topic.group, topic.name, member, end=end, until_empty=until_empty
+        )
         self._held = TopicLease(log, topic, member)
         self._topic = topic
-        self._open_tail = open_tail
-        self._starts_at_end = starts_at_end
-        self._until_empty = until_empty
-        self._merged = TopicPages(self._open_partition)
+        self._merged = TopicPages(self._open_partition, self._topic.name_of)
         self._refreshing = asyncio.Lock()
         self._received = 0
         """Number of records that have been added to `_unread`."""
@@ -80,15 +83,21 @@ class TopicConsumer(Consumer):
         """For each partition, the last skipped gap, until its end is committed."""
         self._uncommitted: deque[tuple[str, int]] = deque()
         """Partition and offset of the last of those, which are not known to be committed."""
+        self._plain_end = 0
+        """Offset after the records that came from a plain stream; 0 once they are committed."""
         self._transaction: tuple[Progress, list[TxCommit]] | None = None
         """The commits of the last `transact`; its retry must have the same."""
 
     # ---- leases
 
+    def _new_standby(self) -> Standby:
+        if self._topic.is_implied:
+            return TopicStandby(self._log, self._topic, lambda: self.is_stopped)
+        return super()._new_standby()
+
     async def _enter(self, standby: Standby) -> None:
-        with no_partition_warning():
-            while (taken := await self._try_to_enter(standby)) is not None:
-                await self._held.wait_for_partition(taken, standby)
+        while (taken := await self._try_to_enter(standby)) is not None:
+            await self._held.wait_for_partition(taken, standby)
 
     async def _try_to_enter(self, standby: Standby) -> str | None:
         """Acquire all leases, or else none, and return a partition that another member holds.
@@ -98,13 +107,18 @@ class TopicConsumer(Consumer):
         self._uncommitted.clear()
         self._skipped.clear()
         self._taken = self._received
+        self._plain_end = 0
+        self._transaction = None
         await super()._enter(standby)
+        if self._topic.is_plain:
+            return None
         try:
             await self._topic.refresh()
+            await self._topic.check_offsets()
             await self._held.acquire_missing()
             if not (missing := self._held.missing):
                 is_new = all(lease.offset is None for lease in self._held.leases.values())
-                if is_new and self._starts_at_end:
+                if is_new and self._find_end is not None:
                     await self._commit_ends()
                 return None
         except BaseException as error:
@@ -115,38 +129,39 @@ class TopicConsumer(Consumer):
         await self.__aexit__(None, None, None)
         return missing[0]
 
+    async def _start_at_end(self, lease: Lease, end: Callable[[Lease], Awaitable[int]]) -> Lease:
+        if self._topic.is_plain:  # otherwise `_commit_ends` covers all partitions
+            lease = self._held.leases[lease.stream] = await super()._start_at_end(lease, end)
+        return lease
+
     async def _commit_ends(self) -> None:
+        positions = await self._positions_in([*self._held.leases])
+        await self._start_at({name: each.high_watermark for name, each in positions.items()})
+
+    async def _positions_in(self, partitions: list[str]) -> dict[str, GroupPosition]:
         positions = await self._topic.positions("linearizable")
-        found = filter(None, map(positions.get, self._held.leases))
-        await self._start_at({position.stream: position.high_watermark for position in found})
+        return {name: positions[name] for name in partitions if name in positions}
 
     async def _commit_starts(self, partitions: list[str]) -> None:
         """Commit the group's first offsets, without which its positions would end with the leases.
 
         A start above 0 needs a read, which reports the removed records, or finds them in history.
         """
-        positions = await self._topic.positions("linearizable")
-        found = [*filter(None, map(positions.get, partitions))]
-        await self._start_at({each.stream: 0 for each in found if not each.log_start_offset})
+        positions = await self._positions_in(partitions)
+        trimmed = [name for name, position in positions.items() if position.log_start_offset]
+        await self._start_at({name: 0 for name in positions if name not in trimmed})
         starts: dict[str, int] = {}
         retained_starts: dict[str, int] = {}
 
         async def confirm(partition: str) -> None:
-            tail = self._open_tail(self._held.leases[partition], waits=False, page_records=1)
             try:
-                page = await tail.confirm_start()
+                first = await find_first_offset(self._open_tail, self._held.leases[partition])
             except Gap as gap:
-                raise with_partition(gap, partition) from None
-            if not page.records:
-                starts[partition] = page.next_offset
-            elif tail.offset is not None:  # it has skipped a hole in history
-                starts[partition] = tail.offset
-            else:
-                retained_starts[partition] = page.records[0].offset
+                raise with_partition(gap, self._topic.name_of(partition)) from None
+            (starts if first.is_binding else retained_starts)[partition] = first.offset
 
-        await for_each([each.stream for each in found if each.log_start_offset], confirm)
+        await for_each(trimmed, confirm)
         await self._start_at(starts)
-        # These readers find their beginning again: a trim before their first page is not a gap.
         await self._commit_offsets(retained_starts)
 
     async def _start_at(self, offsets: dict[str, int]) -> None:
@@ -161,10 +176,6 @@ class TopicConsumer(Consumer):
         for part in _parts_of(offsets):
             await self._log.transact(commits=[self._commit_of(*each) for each in part.items()])
 
-    async def __aexit__(self, *error: Any) -> None:
-        with no_partition_warning():
-            await super().__aexit__(*error)
-
     async def _commit_last(self) -> None:
         try:
             await super()._commit_last()
@@ -177,8 +188,22 @@ class TopicConsumer(Consumer):
 
     # ---- reading
 
-    async def _rounds(self) -> AsyncGenerator[RecordPage, None]:
-        self._merged = TopicPages(self._open_partition)
+    async def _read(self, lease: Lease) -> AsyncGenerator[RecordPage]:
+        if self._topic.is_plain:
+            lease, tail = self._held.leases[self._topic.first], None
+            try:
+                tail = await self._tail_at(lease)
+                async with aclosing(tail.pages(until_empty=self._until_empty)) as pages:
+                    async for page in pages:
+                        yield page
+                        del page  # a wait follows
+            except PartitionRequired as refusal:
+                self._topic.note_refusal(refusal)
+            if self._topic.is_plain:
+                return
+            if tail is not None:
+                self._held.leases[lease.stream] = replace(lease, offset=tail.offset)
+        self._merged = TopicPages(self._open_partition, self._topic.name_of)
         refreshing = asyncio.create_task(self._refresh_periodically())
         try:
             while await self._wait_for_records():
@@ -227,8 +252,7 @@ class TopicConsumer(Consumer):
                 async with self._refreshing:
                     await self._topic.refresh()
                     await self._held.acquire_missing()
-                    with no_partition_warning():
-                        return await self._start_readers()
+                    return await self._start_readers()
             except CuteError as failure:
                 if not failure.retryable:
                     raise
@@ -243,8 +267,12 @@ class TopicConsumer(Consumer):
     async def _start_readers(self) -> None:
         leases = self._held.leases
         added = [name for name in leases if name not in self._merged]
-        if without_offset := [name for name in added if leases[name].offset is None]:
-            await self._commit_starts(without_offset)
+        without_offset = [name for name in added if leases[name].offset is None]
+        # The first partition comes last: with an offset only there, the group would be refused.
+        if later := [name for name in without_offset if name != self._topic.first]:
+            await self._commit_starts(later)
+        if self._topic.first in without_offset:
+            await self._commit_starts([self._topic.first])
         watched = [] if self._until_empty else self._topic.watched
         for name in added:
             self._merged.add(leases[name], is_watched=name in watched)
@@ -264,10 +292,15 @@ class TopicConsumer(Consumer):
 
     def _receive(self, page: RecordPage) -> None:
         super()._receive(page)
-        self._uncommitted.extend(map(_place_of, page.records))
-        self._received += len(page.records)  # last: another thread must never count too many
+        if isinstance(page, _Round):
+            self._uncommitted.extend(map(_place_of, page.records))
+            self._received += len(page.records)  # last: another thread must never count too many
+        else:
+            self._plain_end = self._received = self._taken = page.records[-1].offset + 1
 
     def _take_batch(self, size: int) -> list[Record]:
+        if len(self._topic.partitions) < COMMITS_MAX:
+            return super()._take_batch(size)
         partitions = set()
         for count, record in enumerate([*islice(self._unread, size)]):
             partitions.add(record.stream)
@@ -277,9 +310,14 @@ class TopicConsumer(Consumer):
 
     # ---- commits
 
+    async def transact(
+        self, appends: Sequence[TxAppend] = (), *, timeout: float | None = None
+    ) -> TxReceipt:
+        return self._topic.with_plain_name(await super().transact(appends, timeout=timeout))
+
     async def _commit(self, timeout: float | None = None) -> None:
         await super()._commit(timeout)
-        if self._skipped:
+        if self._skipped and not self._plain_end:
             await self._commit_skipped_gaps(timeout)
 
     async def _commit_skipped_gaps(self, timeout: float | None) -> None:
@@ -298,14 +336,19 @@ class TopicConsumer(Consumer):
         await for_each(gaps, send)
 
     def _progress_after(self, record: Record) -> Progress:
+        if record.stream is None:
+            return Progress(record.offset + 1)
         return Progress(self._received - len(self._unread))
 
     def _uncommitted_count(self, done: Progress) -> int:
         return max(0, len(self._uncommitted) - (self._received - done.offset))
 
     def _commits_up_to(self, done: Progress) -> list[TxCommit]:
-        last_offsets = dict(islice(self._uncommitted, self._uncommitted_count(done)))
-        return [self._commit_of(name, offset + 1) for name, offset in last_offsets.items()]
+        ends = {self._topic.first: min(done.offset, self._plain_end)} if self._plain_end else {}
+        for name, offset in dict(islice(self._uncommitted, self._uncommitted_count(done))).items():
+            partition = first_partition(name)
+            ends[partition] = max(offset + 1, ends.get(partition, 0))
+        return [self._commit_of(partition, end) for partition, end in ends.items()]
 
     def _commit_of(self, partition: str, offset: int) -> TxCommit:
         lease = self._held.leases[partition]
@@ -314,13 +357,14 @@ class TopicConsumer(Consumer):
     async def _transaction_commits(self, done: Progress) -> list[TxCommit]:
         if self._transaction is None or self._transaction[0] != done:
             if len(self._commits_up_to(done)) > COMMITS_MAX:
-                with no_partition_warning():
-                    await self._commit()  # the records before the current batch
+                await self._commit()  # the records before the current batch
             self._transaction = done, self._commits_up_to(done)
         return self._transaction[1]
 
     def _mark_committed(self, done: Progress) -> None:
         super()._mark_committed(done)
+        if done.offset >= self._plain_end:
+            self._plain_end = 0
         for _ in range(self._uncommitted_count(done)):
             self._uncommitted.popleft()
 

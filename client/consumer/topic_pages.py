@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from time import monotonic
@@ -65,8 +65,10 @@ class _Unwatched:
 class TopicPages:
     """A reader and its decoded records for each partition; used on the event loop."""
 
-    def __init__(self, open_tail: OpenTail) -> None:
+    def __init__(self, open_tail: OpenTail, name_of: Callable[[str], str]) -> None:
+        """`name_of` returns the name under which the program sees a partition."""
         self._open_tail = open_tail
+        self._name_of = name_of
         self._retry_warnings = WarningLimit()
         self._readers: dict[str, asyncio.Task[None]] = {}
         self._unwatched: dict[str, _Unwatched] = {}
@@ -124,7 +126,8 @@ class TopicPages:
         records: list[Record] = []
         while self._buffers and len(records) + share <= size:
             buffer = self._buffers.popleft()
-            count, name = min(share, len(buffer.records)), buffer.partition
+            count = min(share, len(buffer.records))
+            name = self._name_of(buffer.partition)
             records += [replace(buffer.records.popleft(), stream=name) for _ in range(count)]
             if buffer.records:
                 self._buffers.append(buffer)
@@ -157,7 +160,7 @@ class TopicPages:
             if (error := reader.exception()) is None:
                 self.set_end(partition, 0)  # the end may have moved since the reader returned
             else:
-                self.fail(with_partition(error, partition))
+                self.fail(with_partition(error, self._name_of(partition)))
 
         self._readers[partition] = asyncio.create_task(read)
         self._readers[partition].add_done_callback(on_end)

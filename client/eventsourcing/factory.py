@@ -5,7 +5,6 @@ variables.
 from __future__ import annotations
 
 import os
-from typing import TypeVar
 
 from eventsourcing.dcb.persistence import DCBInfrastructureFactory
 from eventsourcing.persistence import InfrastructureFactory, InfrastructureFactoryError
@@ -17,9 +16,6 @@ from .applications import CuteApplicationRecorder, CuteProcessRecorder
 from .dcb import CuteDCBRecorder
 from .provenance import Provenance
 from .tracking import CuteTrackingRecorder
-
-A = TypeVar("A", bound=CuteAggregateRecorder)
-R = TypeVar("R")
 
 
 class Factory(
@@ -71,7 +67,7 @@ class Factory(
     def close(self) -> None:
         self.client.close()
 
-    def _with_provenance(self, recorder: A) -> A:
+    def _with_provenance[A: CuteAggregateRecorder](self, recorder: A) -> A:
         """Give `recorder` the factory's `Provenance`, so that the event and snapshot recorders each
         accept the versions that the other has read.
         """
@@ -90,7 +86,7 @@ class Factory(
         prefix = self._read_variable("CUTE_STREAM_PREFIX") or ""
         return f"{prefix}{self.env.name.lower() or 'stored'}-{purpose}"
 
-    def _recorder_class(
+    def _recorder_class[R](
         self, variable: str, base: type[R], given: type[R] | None = None
     ) -> type[R]:
         """Return the recorder's class: `given`, else the one that `variable` names, else `base`."""

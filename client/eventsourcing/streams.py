@@ -1,7 +1,8 @@
 """Helpers that create the recorders' streams and read them by position.
 
 The library counts notification ids and positions from 1, so a record's is its offset + 1, and the
-offset of the record after position N is N.
+offset of the record after position N is N. So in a topic, the recorders use only the first
+partition.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from ..api.partial_results import RETENTION
 from ..api.read_options import PAGE_RECORDS
 from ..errors import BeyondHighWatermark, ClientUnusable, CuteError, Forbidden, UnknownStream
 from ..models.streams import StreamInfo
+from ..partitions import first_partition, stored_name
 from ..record import Record
 from ..sync_client import Client
 from .failures import translate_errors
@@ -39,13 +41,13 @@ def prepare_stream(
             last_position(client, stream)  # so that later reads see its creation
             info = client.stream(stream)
         except UnknownStream:
-            info = client.create_stream(stream, config)
-        there = {index.name: index.on for index in client.indexes(stream)}
+            info = client.create_stream(stored_name(stream), config)
+        there = {index.name: index.on for index in client.indexes(first_partition(stream))}
         for name, on in indexes.items():
             if there.get(name) == on:
                 continue
             try:
-                client.create_index(stream, name, on)
+                client.create_index(first_partition(stream), name, on)
             except Forbidden as refusal:
                 raise ProgrammingError(
                     f"stream {stream} lacks an index, which only an admin may create: start once"
@@ -67,10 +69,14 @@ def check_retains_all_records(info: StreamInfo) -> None:
 
 def records_between(
     client: Client, stream: str, after: int, last: int | None, page_records: int
-) -> Generator[Record, None, None]:
+) -> Generator[Record]:
     """Yield the records after position `after`, up to `last` or the stream's present end."""
     pages = client.read_iter(
-        stream, after, last, page_records=min(page_records, PAGE_RECORDS), consistency=FRESH
+        first_partition(stream),
+        after,
+        last,
+        page_records=min(page_records, PAGE_RECORDS),
+        consistency=FRESH,
     )
     with closing(pages), suppress(BeyondHighWatermark):
         yield from pages
@@ -78,7 +84,10 @@ def records_between(
 
 def last_position(client: Client, stream: str) -> int | None:
     """Return the position of the newest record; None if there is none."""
-    return client.read_page(stream, -1, limit=1, consistency=FRESH).high_watermark or None
+    return (
+        client.read_page(first_partition(stream), -1, limit=1, consistency=FRESH).high_watermark
+        or None
+    )
 
 
 def header_of(record: Record, name: str) -> str:
@@ -96,7 +105,7 @@ class Feed:
 
     def __init__(self, client: Client, stream: str, after: int | None) -> None:
         start = max(after or 0, 0)
-        self._records = client.tail(stream, start)
+        self._records = client.tail(first_partition(stream), start)
         self._is_closed = False
         self._beyond: BeyondHighWatermark | None = None
         """The error to raise if the starting position was beyond the end of the stream. Events
@@ -104,7 +113,7 @@ class Feed:
         """
         if start:
             try:
-                client.read_page(stream, start, limit=1, consistency=FRESH)
+                client.read_page(first_partition(stream), start, limit=1, consistency=FRESH)
             except BeyondHighWatermark as beyond:
                 self._beyond = beyond
             except CuteError:

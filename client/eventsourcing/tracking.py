@@ -12,6 +12,7 @@ from eventsourcing.persistence import IntegrityError, Tracking, TrackingRecorder
 from ..errors import ConditionFailed, UnknownKey
 from ..models.conditions import Unchanged
 from ..models.groups import TxAppend, TxReceipt
+from ..partitions import first_partition
 from ..record import Record
 from ..sync_client import Client
 from .failures import translate_errors
@@ -38,6 +39,7 @@ class CuteTrackingRecorder(TrackingRecorder):
         """Use `tracking_stream`; with `create`, create it and its index where they are missing."""
         self.client = client
         self.tracking_stream = tracking_stream
+        self._tracking_partition = first_partition(tracking_stream)
         self._written: dict[str, _TrackingRecord] = {}
         """The last tracking record that this recorder wrote, by application name; cached to avoid a
         read before the next write.
@@ -67,7 +69,7 @@ class CuteTrackingRecorder(TrackingRecorder):
                 newest = self._latest_with_id(name)
             while newest.is_before(number):
                 unchanged = Unchanged(name, newest.offset, newest.stream_id)
-                last = TxAppend(self.tracking_stream, record, only_if=unchanged)
+                last = TxAppend(self._tracking_partition, record, only_if=unchanged)
                 try:
                     receipt = self.client.transact([*appends, last])
                 except ConditionFailed as failed:
@@ -90,12 +92,12 @@ class CuteTrackingRecorder(TrackingRecorder):
         The id is read first, so that if the stream is replaced between the two reads, an append
         that is conditional on the result fails.
         """
-        page = self.client.read_page(self.tracking_stream, -1, limit=1, consistency=FRESH)
+        page = self.client.read_page(self._tracking_partition, -1, limit=1, consistency=FRESH)
         return self._latest_tracking(application_name)._replace(stream_id=page.stream_id)
 
     def _latest_tracking(self, application_name: str) -> _TrackingRecord:
         try:
-            record = self.client.get(self.tracking_stream, application_name, consistency=FRESH)
+            record = self.client.get(self._tracking_partition, application_name, consistency=FRESH)
         except UnknownKey as unknown:
             # An operator's tombstone makes a follower start over.
             deleted_at = unknown.facts.get("deleted_at")

@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -35,8 +36,8 @@ from ..record_memory import emptied_on_failure
 from ..signatures import same_parameters_as
 from ..tail.tail import PROGRESS_S, OnGap
 from .consumer import LogConsumer
-from .options import Headers, LogOptions, Streams
-from .pages import LogIterator, LogPages, in_pieces, in_time_range
+from .options import Headers, LogOptions, Streams, end_time_ms
+from .pages import LogIterator, LogPages, ReadPages, in_pieces, in_time_range
 from .source import PageSource
 
 PAGE_RECORDS = 20_000
@@ -73,7 +74,7 @@ class LogCalls(GroupCalls):
         level: str | None = None,
         order: str = "asc",
         wait_ms: int = 0,
-        consistency: str = "local",
+        consistency: str | None = None,
         max_lag_ms: int | None = None,
         within: str | None = None,
         cluster: str | None = None,
@@ -96,7 +97,7 @@ class LogCalls(GroupCalls):
             headers,
             order,
             wait_ms,
-            consistency,
+            self._consistency(consistency, is_local=session_token is not None or bool(wait_ms)),
             max_lag_ms,
             within,
             cluster,
@@ -124,22 +125,22 @@ class LogCalls(GroupCalls):
         level: str | None = None,
         order: str = "asc",
         on_gap: OnGap = "raise",
-        consistency: str = "local",
+        consistency: str | None = None,
         max_lag_ms: int | None = None,
         cluster: str | None = None,
         page_records: int = PAGE_RECORDS,
         session_token: int | None = None,
         timeout: float | None = None,
-    ) -> AsyncGenerator[LogPage, None]:
+    ) -> AsyncGenerator[LogPage]:
         """Yield pages with the records of many streams, in the order in which they were committed.
 
         `streams` are names and patterns: "orders-*,stock", or a list. The range is the Raft entries
         after index `after`, up to and including `until`: by default all that is retained when the
-        first page is read. `timestamp` starts the range, and a datetime or str as `until` ends it,
-        at the first record at or after that time. `order` "desc" yields the newest first. `key` and
-        `headers` filter: `{"type": ["Paid", "Sent"]}`. So do `where`, `level`, `contains`,
-        `excludes`, `ignore_case`, `from_time` and `to_time`, as in `read_page`. `limit` counts
-        records, but only whole entries are returned, and at least one.
+        first page is read. `timestamp` starts the range at the first record at or after a time; a
+        datetime or str as `until` selects the records before that time. `order` "desc" yields the
+        newest first. `key` and `headers` filter: `{"type": ["Paid", "Sent"]}`. So do `where`,
+        `level`, `contains`, `excludes`, `ignore_case`, `from_time` and `to_time`, as in
+        `read_page`. `limit` counts records, but only whole entries are returned, and at least one.
 
         Records share their `index` with all others of their entry, so store a page's `cursor`, and
         pass it as `after`. Unlike a bare index, a cursor also identifies the cluster, and the
@@ -154,6 +155,9 @@ class LogCalls(GroupCalls):
         `cluster`, or if a cursor lies beyond what a restored cluster has of the old one.
         """
         since, before = _time_bound_ms("from_time", from_time), _time_bound_ms("to_time", to_time)
+        if (until_ms := end_time_ms(until)) is not None:
+            before = until_ms if before is None else min(before, until_ms)
+            until = until if order == "asc" else None  # an end keeps the cursor near that time
         if since:
             timestamp = max(since, to_epoch_ms("timestamp", timestamp) or 0)
         if limit is not None:
@@ -169,47 +173,55 @@ class LogCalls(GroupCalls):
             key,
             headers,
             order,
-            consistency=consistency,
+            consistency=self._consistency(consistency, is_local=session_token is not None),
             max_lag_ms=max_lag_ms,
             cluster=cluster,
             wanted=record_filter(contains, ignore_case, where, level, excludes),
             times=(since or None, before),
             min_index=checked_min_index(session_token, "session_token"),
         ).at(after)
+        read = partial(self._source.log_pages, timeout=timeout)
+        resume, reader = self._log_range(read, options, on_gap)
+        if limit is None:
+            return LogIterator(resume, reader)
+        return LogIterator(_limit_records(resume, limit, is_down=order == "desc"), reader)
 
+    def _log_range(
+        self, read_pages: ReadPages, first: LogOptions, on_gap: OnGap
+    ) -> tuple[Callable[[], AsyncGenerator[LogPage]], LogPages]:
+        """Return a function that yields the remaining pages of a range, and its reader."""
+        streams, (since, before) = checked_patterns(first.streams), first.times
         trimmed: dict[str, int] = {}
         emptied: list[str] = []
 
-        async def read(options: LogOptions) -> AsyncGenerator[LogPage, None]:
-            async with aclosing(self._source.log_pages(options, timeout)) as pages:
+        async def read(options: LogOptions) -> AsyncGenerator[LogPage]:
+            async with aclosing(read_pages(options)) as pages:
                 async for page in pages:
                     trimmed.update(_trims_in(page))
                     emptied.extend(page.emptied)
-                    if order == "asc":
+                    if first.order == "asc":
                         with emptied_on_failure(page.records):
                             await check_start()
                     yield in_time_range(page, since, before)
                     del page
 
         async def check_start() -> None:
-            times = to_epoch_ms("timestamp", timestamp), before
-            await self._partial.check(checked_patterns(streams), trimmed, times)
-            await self._partial.check_emptied(checked_patterns(streams), emptied, times[0])
+            times = to_epoch_ms("timestamp", first.timestamp), before
+            await self._partial.check(streams, trimmed, times, on_gap=on_gap)
+            await self._partial.check_emptied(streams, emptied, times[0])
             trimmed.clear()
             emptied.clear()
 
-        reader = LogPages(read, options, on_gap)
+        reader = LogPages(read, first, on_gap)
 
-        async def resume() -> AsyncGenerator[LogPage, None]:
+        async def resume() -> AsyncGenerator[LogPage]:
             async with aclosing(reader.pages_to_end()) as pages:
                 async for page in pages:
                     yield page
                     del page
             await check_start()  # a descending read has only now reached it
 
-        if limit is None:
-            return LogIterator(resume, reader)
-        return LogIterator(_limit_records(resume, limit, is_down=order == "desc"), reader)
+        return resume, reader
 
     @same_parameters_as(read_log_pages)
     async def read_log(self, *args: Any, **options: Any) -> list[Record]:
@@ -236,7 +248,7 @@ class LogCalls(GroupCalls):
         on_gap: OnGap = "raise",
         cluster: str | None = None,
         session_token: int | None = None,
-    ) -> AsyncGenerator[LogPage, None]:
+    ) -> AsyncGenerator[LogPage]:
         """Yield the records of `tail_log` as pages, as they arrive.
 
         While the filters leave out all new records, a page without records comes every few
@@ -249,9 +261,9 @@ class LogCalls(GroupCalls):
             wanted=record_filter(contains, ignore_case, where, level, excludes),
             min_index=checked_min_index(session_token, "session_token"),
         )
-        pages = LogPages(self._followed_pages, options, on_gap)
+        pages = LogPages(partial(self._followed_pages, on_gap=on_gap), options, on_gap)
 
-        async def resume() -> AsyncGenerator[LogPage, None]:
+        async def resume() -> AsyncGenerator[LogPage]:
             nonlocal options  # the position that the caller has
             checked_at = monotonic()
             async with aclosing(pages.follow(self._leave_node)) as following:
@@ -286,7 +298,7 @@ class LogCalls(GroupCalls):
         return bool(found.records or found.gaps)
 
     @same_parameters_as(tail_log_pages)
-    def tail_log(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
+    def tail_log(self, *args: Any, **options: Any) -> AsyncGenerator[Record]:
         """Yield the records of many streams in the order of their commits, indefinitely.
 
         It continues at another node when one fails, and includes streams that are created later.
@@ -333,16 +345,20 @@ class LogCalls(GroupCalls):
             member,
             starts_at_end=starts_at_end(start),
             until_empty=until_empty,
-        )
+        )._with_on_gap(on_gap)
 
-    async def _followed_pages(self, options: LogOptions) -> AsyncGenerator[LogPage, None]:
+    async def _followed_pages(
+        self, options: LogOptions, on_gap: OnGap = "raise"
+    ) -> AsyncGenerator[LogPage]:
         """Yield the pages of a tail or consumer, and report if it starts after removed records."""
         streams = checked_patterns(options.streams)
         since = to_epoch_ms("timestamp", options.timestamp)
         async with aclosing(self._source.log_pages(options)) as pages:
             async for page in pages:
                 with emptied_on_failure(page.records):
-                    await self._partial.check(streams, _trims_in(page), (since, None))
+                    await self._partial.check(
+                        streams, _trims_in(page), (since, None), on_gap=on_gap
+                    )
                     await self._partial.check_emptied(streams, page.emptied, since)
                 since = None
                 yield page
@@ -383,8 +399,8 @@ def _tail_options(
 
 
 def _limit_records(
-    resume: Callable[[], AsyncGenerator[LogPage, None]], limit: int, *, is_down: bool
-) -> Callable[[], AsyncGenerator[LogPage, None]]:
+    resume: Callable[[], AsyncGenerator[LogPage]], limit: int, *, is_down: bool
+) -> Callable[[], AsyncGenerator[LogPage]]:
     """Wrap the page generator `resume` so that it stops after `limit` records.
 
     Raft entries are never cut: it stops after the last entry that fits, but yields at least one.
@@ -394,7 +410,7 @@ def _limit_records(
     """Raft index of the entry whose records are being yielded; it is completed even beyond `limit`.
     """
 
-    async def resume_limited() -> AsyncGenerator[LogPage, None]:
+    async def resume_limited() -> AsyncGenerator[LogPage]:
         nonlocal left, begun
         async with aclosing(resume()) as pages:
             async for page in pages:

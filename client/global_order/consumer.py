@@ -53,9 +53,15 @@ class LogConsumer(Consumer):
         values from the lease's metadata, and whether requests wait for new records.
         """
 
-        def follow(lease: Lease) -> AsyncGenerator[LogPage, None]:
-            pages = self._reader_at(lease, waits=not until_empty)
-            return pages.follow(leave_node, until_empty=until_empty)
+        async def follow(lease: Lease) -> AsyncGenerator[LogPage]:
+            reader, is_new = self._reader_at(lease, waits=not until_empty), lease.offset is None
+            async with aclosing(reader.follow(leave_node, until_empty=until_empty)) as pages:
+                async for page in pages:
+                    if is_new:
+                        await self._commit_start(lease, _progress_before(page))
+                        is_new = False
+                    yield page
+                    del page  # a wait follows
 
         async def end_index(lease: Lease) -> int:
             return lease.index
@@ -116,11 +122,16 @@ class LogConsumer(Consumer):
         with suppress(CuteError, TimeoutError):  # the next consumer reads these records again
             async with asyncio.timeout(SKIP_S), aclosing(pages):
                 async for page in pages:
-                    end = (page.records[0].index or 0) - 1 if page.records else page.next
-                    if end > offset:
-                        self._done = _progress_after_entry(page, end)
+                    if (skipped := _progress_before(page)).offset > offset:
+                        self._done = skipped
                     if page.records:
                         return
+
+
+def _progress_before(page: LogPage) -> Progress:
+    """Return the progress just before the page's first record, or at the end of an empty page."""
+    end = (page.records[0].index or 0) - 1 if page.records else page.next
+    return _progress_after_entry(page, end)
 
 
 def _progress_after_entry(page: LogPage, index: int) -> Progress:

@@ -8,13 +8,14 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import TypeAlias
 
-from ...common.moments import moment_ms, parse_position
-from ..api.read_options import CONSISTENCIES, ORDERS
+from ...common.moments import is_time_not_offset, moment_ms, parse_position
+from ..api.read_options import ORDERS
 from ..api.record_filter import RecordFilter
 from ..arguments import checked_choice, checked_count, checked_items, checked_patterns
 from ..models.log import LogPage
 from ..protocol import wire
 from ..protocol.wire import percent_encode
+from ..transport.freshness import CONSISTENCIES
 
 _LAST_MS = 253_402_300_799_999
 """The latest time that a datetime can represent."""
@@ -62,6 +63,8 @@ class LogOptions:
     """True for one page whose size and deadline are the user's, so that it is never shrunk."""
     splits_entries: bool = False
     """True if no program sees the pages, which may then split an entry that a node sent whole."""
+    append_time: bool = False
+    """True to give each record the time of its append."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -80,7 +83,7 @@ class LogOptions:
             "key": self.key,
             "order": None if self.order == "asc" else self.order,
             "wait_ms": checked_count("wait_ms", self.wait_ms) or None,
-            "consistency": None if self.consistency == "local" else self.consistency,
+            "consistency": self.consistency,
             "within": self.within or "",
         }
         for name, count in (("max_bytes", self.max_bytes), ("max_lag_ms", self.max_lag_ms)):
@@ -145,6 +148,7 @@ class LogOptions:
             times=self.times,
             is_endless=self.is_endless,
             splits_entries=self.splits_entries,
+            append_time=self.append_time,
         )
 
 
@@ -154,6 +158,14 @@ def time_text(ms: int) -> str:
     """
     seconds, ms = divmod(min(ms, _LAST_MS), 1000)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
+
+
+def end_time_ms(until: int | str | datetime | None) -> int | None:
+    """Return `until` in ms if it is a time. Raises TypeError, ValueError."""
+    end = _checked_until(until)
+    if end is None or (isinstance(end, int) and not is_time_not_offset(end, None)):
+        return None
+    return moment_ms("until", end, parse_position)
 
 
 def _checked_until(until: object) -> int | str | None:

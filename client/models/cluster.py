@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-from msgspec import NODEFAULT
-
 from ...common.health.status import ClusterInfo, LimitInfo, NodeInfo
 from .decoding import Decoder, field_decoder, list_decoder, type_decoder
 
 __all__ = ["ClusterInfo", "LimitInfo", "NodeInfo", "cluster_from", "leader_from", "node_from"]
 
-node_from = Decoder(
-    NodeInfo, defaults=dict.fromkeys(("http", "raft", "match_index", "last_seen_ms"))
-)
-cluster_from = Decoder(
-    ClusterInfo,
-    defaults={"cluster_id": None, "leader": None, "nodes": NODEFAULT},
-    parts={"nodes": list_decoder(node_from)},
-)
+node_from = Decoder(NodeInfo)
+cluster_from = Decoder(ClusterInfo, parts={"nodes": list_decoder(node_from)})
 leader_from = field_decoder("leader", type_decoder(str))

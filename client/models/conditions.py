@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 TermValue: TypeAlias = str | bytes | float | bool | None
-"""A value in a query. A str or bytes is exactly that text, and a number is a number."""
+"""A value in a query. A str or bytes is exactly that text, and a number also its text."""
 TermValues: TypeAlias = TermValue | Sequence[TermValue] | set[str] | frozenset[str]
 QueryItem: TypeAlias = Sequence[tuple[str, TermValues]] | Mapping[str, TermValues]
 """Terms that a record must all match: each is the name of a secondary index with a value,
@@ -19,8 +19,8 @@ or with a list of alternative values. An item without terms matches every record
 class Unchanged:
     """A condition of an append: `key` has no record after offset `since`; with -1, none at all.
 
-    On a topic with partitions, -1 covers all of them only in an append to the topic's own name
-    without a `stream_id`. Any other condition covers only the partition that is appended to.
+    In an append by a topic's name, -1 without a `stream_id` covers all partitions, and any other
+    condition raises PartitionRequired. In an append to a partition, it covers only that one.
     """
 
     key: bytes | str
@@ -34,12 +34,11 @@ class NoMatch:
     """A condition of an append: searching the secondary index `index` for `eq` finds no record
     after offset `after`; with -1, none at all.
 
-    An int matches a number, and a str matches text. On a `value:` index a str that spells a JSON
-    literal, such as "4711", matches that literal too, and a JSON string such as '"ann"' loses its
-    quotes: `json.dumps(text)` matches exactly that text.
+    4711 and "4711" each conflict with both the number and the text. On a `value:` index, a JSON
+    string such as '"ann"' conflicts with that text, with and without its quotes.
 
-    On a topic with partitions, -1 covers all of them only in an append to the topic's own name
-    without a `stream_id`. Any other condition covers only the partition that is appended to.
+    In an append by a topic's name, -1 without a `stream_id` covers all partitions, and any other
+    condition raises PartitionRequired. In an append to a partition, it covers only that one.
     """
 
     index: str
@@ -61,6 +60,15 @@ class NoMatch:
         return NoMatchAny(items, after, stream_id)
 
 
+class Removal(NamedTuple):
+    """The oldest records of a stream, which a query could not examine."""
+
+    stream: str
+    log_start_offset: int
+    is_trim: bool
+    """False if only the stream's retention removed them."""
+
+
 @dataclass(frozen=True, slots=True)
 class NoMatchAny:
     """A condition of an append, made by `NoMatch.any`: no record after `after` matches a query."""
@@ -69,8 +77,10 @@ class NoMatchAny:
     after: int
     stream_id: str | None = field(default=None, compare=False)
     """The id of the stream that was read; the condition fails on any other."""
-    _trimmed: str | None = field(default=None, compare=False, repr=False)
-    """Name of the stream, if the query lacked removed records and has not said so."""
+    _removal: Removal | None = field(default=None, compare=False, repr=False)
+    """The removed records that the query lacked, if any."""
+    _topic: tuple[str, int] | None = field(default=None, compare=False, repr=False)
+    """The name and the number of partitions of a topic whose query no condition can guard."""
 
 
 Condition: TypeAlias = Unchanged | NoMatch | NoMatchAny

@@ -76,8 +76,8 @@ class CountPage(msgspec.Struct):
     counts: list[_Entry]
     cursor: str | None
     index: int
-    stream: str = ""
-    log_start_offset: int = 0
+    stream: str
+    log_start_offset: int
 
     def entries(self, *, has_field: bool) -> list[Count]:
         return [

@@ -27,7 +27,7 @@ class DeadLetter:
     group: str
     """The group that failed the job."""
     origin: str
-    """The job's stream."""
+    """The job's stream; in a topic, its partition, if the token may read that."""
     record: Record
     """The letter, with the job's key, value and headers."""
     receipt: Receipt | None = None
@@ -36,16 +36,21 @@ class DeadLetter:
 
 @dataclass(frozen=True, slots=True)
 class LetterPage:
-    id: str | None
+    id: str
     letters: list[DeadLetter]
     next_offset: int | None
-    until: int | None
-    has_marks: bool
+    until: int
+
+
+class SourceCount(msgspec.Struct):
+    origin: str
+    open: int
 
 
 class LetterCount(msgspec.Struct):
     stream: str
     open: int
+    sources: list[SourceCount]
 
 
 class OpenLetters(msgspec.Struct):
@@ -58,18 +63,19 @@ class _Listed(msgspec.Struct):
     state: str
     record: Any
     receipt: Any
-
-
-def letter_of(record: Record, state: str = "open", receipt: Receipt | None = None) -> DeadLetter:
-    assert record.offset is not None
-    error, group, origin = (record.headers.get(name, "") for name in (ERROR, GROUP, ORIGIN))
-    return DeadLetter(record.offset, state, error, group, origin, record, receipt)
+    origin: str = ""
+    """Nodes of 0.16.0 omit it."""
 
 
 def _letter_from(shape: Any) -> DeadLetter:
     listed = convert_response(_Listed, shape)
+    record = wire.decode_record(listed.record)
+    assert record.offset is not None
+    error, group, origin = (record.headers.get(name, "") for name in (ERROR, GROUP, ORIGIN))
     receipt = None if listed.receipt is None else receipt_from(listed.receipt)
-    return letter_of(wire.decode_record(listed.record), listed.state, receipt)
+    return DeadLetter(
+        record.offset, listed.state, error, group, listed.origin or origin, record, receipt
+    )
 
 
 letter_page_from = Decoder(LetterPage, parts={"letters": list_decoder(_letter_from)})

@@ -2,7 +2,7 @@
 
 A decoder takes a parsed JSON or msgpack body and raises MalformedResponse if a field is missing or
 of the wrong type. It ignores unknown fields, which a newer node may send. A field with a default
-may be missing, as in the responses of an older node.
+may be missing, unless it has a decoder of its own.
 """
 
 from __future__ import annotations
@@ -10,17 +10,15 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Generic, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 
 from ..lazy import LazyAttribute
 from ..protocol.wire import MalformedResponse
 
-T = TypeVar("T")
 
-
-class Decoder(Generic[T]):
+class Decoder[T]:
     """The decoder of the dataclass `kind`."""
 
     def __init__(
@@ -28,15 +26,13 @@ class Decoder(Generic[T]):
         kind: type[T],
         *,
         renamed: Mapping[str, str] = {},
-        defaults: Mapping[str, object] = {},
         parts: Mapping[str, Callable[[Any], object]] = {},
     ) -> None:
         """Each option is keyed by fields of `kind`: `renamed` gives a field's name in the response,
-        `defaults` its value if it is missing, and `parts` a decoder in place of the type check.
+        and `parts` a decoder in place of the type check.
         """
         self._kind = kind
         self._renamed = renamed
-        self._defaults = defaults
         self._parts = parts
 
     def __call__(self, shape: Any) -> T:
@@ -50,9 +46,11 @@ class Decoder(Generic[T]):
         """A msgspec struct with the fields of the dataclass `kind`, needed because msgspec cannot
         rename the fields of a dataclass.
         """
-        types = get_type_hints(self._kind) | dict.fromkeys(self._parts, Any)
+        types = get_type_hints(self._kind)
         fields = [
-            (each.name, types[each.name], self._defaults.get(each.name, _default_of(each)))
+            (each.name, Any, msgspec.NODEFAULT)
+            if each.name in self._parts
+            else (each.name, types[each.name], _default_of(each))
             for each in dataclasses.fields(self._kind)  # type: ignore[arg-type]  # it is one
         ]
         return msgspec.defstruct(self._kind.__name__, fields, kw_only=True, rename=self._renamed)
@@ -64,7 +62,7 @@ def _default_of(field: dataclasses.Field[Any]) -> object:
     return msgspec.NODEFAULT if field.default is dataclasses.MISSING else field.default
 
 
-def convert_response(kind: type[T], shape: Any) -> T:
+def convert_response[T](kind: type[T], shape: Any) -> T:
     """Convert the parsed response `shape` to the type `kind`. Raises MalformedResponse."""
     try:
         return msgspec.convert(shape, kind)
@@ -72,12 +70,12 @@ def convert_response(kind: type[T], shape: Any) -> T:
         raise MalformedResponse(f"malformed response: {error}") from error
 
 
-def type_decoder(kind: type[T]) -> Callable[[Any], T]:
+def type_decoder[T](kind: type[T]) -> Callable[[Any], T]:
     """Return the decoder of a type that msgspec knows."""
     return partial(convert_response, kind)
 
 
-def list_decoder(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
+def list_decoder[T](decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
     """Return a decoder for a list, which applies `decode` to each item."""
 
     def decode_list(shapes: Any) -> list[T]:
@@ -90,7 +88,7 @@ def list_decoder(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
     return decode_list
 
 
-def field_decoder(name: str, decode: Callable[[Any], T]) -> Callable[[Any], T]:
+def field_decoder[T](name: str, decode: Callable[[Any], T]) -> Callable[[Any], T]:
     """Return a decoder that applies `decode` to the field `name` of a response."""
 
     def decode_field(shape: Any) -> T:

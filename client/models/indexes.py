@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from ..protocol.wire import decode_record_list
@@ -23,6 +24,8 @@ class IndexInfo:
     """`building` until the index has caught up once, then `ready`."""
     coverage: float
     """Indexed fraction of the stream, 0 to 1; search results are correct at any coverage."""
+    missing_in: Sequence[str] = field(default=(), hash=False)
+    """The partitions of a topic that lack this index; searches scan them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +41,7 @@ class SearchPage:
     index: int
     """Raft index that the responding node had applied."""
     stream_id: str | None = None
-    """The stream's id, for a condition's `stream_id`; None from a node that does not send it."""
+    """The stream's id, for a condition's `stream_id`."""
     stream: str | None = None
     """Name of the stream or partition that this page is from."""
     partitions: list[str] = field(default_factory=list)
@@ -53,11 +56,12 @@ class QueryResult:
 
     records: list[Record]
     high_watermark: int
-    """The stream's high watermark at that moment."""
+    """The stream's high watermark at that moment; of a topic, that of its first partition."""
     condition: NoMatchAny
     """The condition, for `only_if`, that no record after those examined matches the query.
 
-    It also fails once the stream has been recreated or restored.
+    It also fails once the stream has been recreated or restored. That of a query by a topic's
+    name raises PartitionRequired, unless no record matched its items.
     """
 
 

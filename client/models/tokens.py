@@ -25,13 +25,15 @@ class TokenInfo:
     requests_per_s: int | None
 
 
-_flat_token_from = Decoder(TokenInfo, defaults={"bytes_per_s": None, "requests_per_s": None})
+_flat_token_from = Decoder(TokenInfo)
+_NO_QUOTA = {"bytes_per_s": None, "requests_per_s": None}
+"""The limits that a node leaves out."""
 _quota_from = field_decoder("quota", type_decoder(dict))
 
 
 def _parse_token(shape: Any) -> TokenInfo:
     """Decode a token, flattening the fields of its nested `quota` object into the `TokenInfo`."""
-    return _flat_token_from(_quota_from(shape) | shape)
+    return _flat_token_from(_NO_QUOTA | _quota_from(shape) | shape)
 
 
 tokens_from = field_decoder("tokens", list_decoder(_parse_token))

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import accumulate, chain
-from typing import Any, TypeAlias
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, chain, repeat
+from typing import Any, TypeAlias, cast
 
 from msgspec import UNSET, UnsetType
 
@@ -34,7 +34,8 @@ class BulkPart:
     def __init__(self, bulk: Bulk, count: int) -> None:
         self._bulk = bulk
         self.count = count
-        self.outcome: Outcome | None = None
+        self.outcome: Outcome | list[int | CuteError] | None = None
+        """In a topic, a list of each record's offset or failure."""
 
     def succeed(self, first_offset: int) -> int:
         """Mark the part as written from `first_offset` on; return the offset after it."""
@@ -49,7 +50,33 @@ class BulkPart:
         """Return the future of the `send_many` call, with this part's number of records."""
         return [(self._bulk.future, self.count)]
 
-    def _resolve(self, outcome: Outcome) -> None:
+    def resolve_each(self, results: list[int | CuteError]) -> Iterable[AnyFuture]:
+        """Take each record's offset or failure; return the future of each record."""
+        self._resolve(results)
+        return repeat(self._bulk.future, self.count)
+
+    def runs(self) -> Iterator[tuple[int, Outcome]]:
+        """Yield the number and the outcome of each run of consecutive offsets or one failure."""
+        assert self.outcome is not None
+        if not isinstance(self.outcome, list):
+            yield self.count, self.outcome
+            return
+        first, count = self.outcome[0], 0
+        for result in [*self.outcome, None]:
+            if result != (first + count if isinstance(first, int) else first):
+                yield count, range(first, first + count) if isinstance(first, int) else first
+                if result is None:
+                    return
+                first, count = result, 0
+            count += 1
+
+    @property
+    def is_written(self) -> bool:
+        if isinstance(self.outcome, list):
+            return set(map(type, self.outcome)) == {int}
+        return isinstance(self.outcome, range)
+
+    def _resolve(self, outcome: Outcome | list[int | CuteError]) -> None:
         self.outcome = outcome
         self._bulk.finish_part()
 
@@ -118,16 +145,17 @@ class Bulk:
                 self._resolve_future(parts)
 
     def _resolve_future(self, parts: list[BulkPart]) -> None:
-        outcomes = [part.outcome for part in parts if part.outcome is not None]
-        offsets = [outcome for outcome in outcomes if isinstance(outcome, range)]
-        failures = [outcome for outcome in outcomes if isinstance(outcome, CuteError)]
-        if not failures:
+        if all(part.is_written for part in parts):
+            offsets = cast("list[Sequence[int]]", [part.outcome for part in parts])
             self.future.set_result([*chain.from_iterable(offsets)])
-        elif not offsets and len({isinstance(failure, Refused) for failure in failures}) == 1:
+            return
+        runs = [run for part in parts for run in part.runs()]
+        failures = [outcome for _, outcome in runs if isinstance(outcome, CuteError)]
+        kinds = {isinstance(failure, Refused) for failure in failures}
+        if len(failures) == len(runs) and len(kinds) == 1:
             set_earlier_failure(self.future, failures[0])
         else:
-            counts = [part.count for part in parts]
-            self.future.set_exception(MixedOutcome([*zip(counts, outcomes, strict=True)]))
+            self.future.set_exception(MixedOutcome(runs))
 
 
 def listed_values(

@@ -28,7 +28,7 @@ class OpenProducer(Protocol):
     @property
     def _unacknowledged_count(self) -> int: ...
 
-    def log_unseen(self) -> None: ...
+    def log_unseen(self) -> object: ...
 
     def _stop_lingering(self) -> None: ...
 
@@ -104,7 +104,7 @@ def warn_of_pool_task(stream: str) -> None:
             "cute_logger: a task of a multiprocessing.Pool has returned with unacknowledged "
             f"records for stream {stream}. They are sent if the pool ends with close() and join(), "
             "but can be lost if it is terminated, as by leaving `with Pool()`. To avoid that and "
-            "this warning, call the producer's flush() in the task and check its futures",
+            "this warning, call the producer's flush() in the task",
         )
 
 

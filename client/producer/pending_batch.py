@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
 from ..models.streams import Receipt
-from ..protocol.batches import PackedBody, RecordRow, pack_rows_in_thread
-from .bulk import BulkPart
+from ..protocol.batches import PackedBody, RecordRow, pack_rows_in_thread, unpack_rows
+from .bulk import BulkPart, Outcome
 from .unchecked_failures import AnyFuture
 
 
@@ -43,6 +44,26 @@ class _SingleRecords:
         """Return the futures, each with its number of records."""
         return zip(self.futures, repeat(1))
 
+    def resolve_each(self, results: Sequence[int | CuteError]) -> Iterable[AnyFuture]:
+        """Give each future its offset or failure; return the future of each record."""
+        for future, result in zip(self.futures, results, strict=True):
+            if future.done():
+                continue
+            if isinstance(result, int):
+                future.set_result(result)
+            else:
+                future.set_exception(result)
+        return self.futures
+
+
+@dataclass(slots=True)
+class Share:
+    """The records of a topic's batch that are sent to one partition as one batch."""
+
+    positions: Sequence[int]
+    """Their positions in the topic's batch."""
+    outcome: Outcome | None = None
+
 
 @dataclass(slots=True, eq=False)
 class PendingBatch:
@@ -55,6 +76,10 @@ class PendingBatch:
     losses: int = 0
     """Number of times that the batch was refused because the cluster no longer knew its producer.
     """
+    share: Share | None = None
+    """The holder of the outcome, if this is a part of a topic's batch; it then has no futures."""
+    joined_count: int = 1
+    """Number of closed batches of which this one consists."""
     _packed: PackedBody | None = None
     _senders: list[_SingleRecords | BulkPart] = field(default_factory=list)
     """The holders of the records' futures, in the order of the records."""
@@ -87,6 +112,14 @@ class PendingBatch:
         self._singles = None
         self._senders.append(part)
 
+    def extend(self, later: PendingBatch) -> None:
+        """Take over the records and futures of the next closed batch; neither may be stored."""
+        self.unpack().extend(later.unpack())
+        self.size += later.size
+        self.closed_at = later.closed_at
+        self.joined_count += later.joined_count
+        self._senders += later._senders
+
     async def packed_body(self, compression: str | None) -> PackedBody:
         """Return the batch without its header; packed once, so that every retry is identical."""
         if self._packed is None:
@@ -94,14 +127,46 @@ class PendingBatch:
             self.rows = []
         return self._packed
 
+    def unpack(self) -> list[RecordRow | bytes]:
+        """Return the records, also of a packed batch. No attempt of it may have been stored."""
+        if self._packed is not None:
+            self.rows, self._packed = unpack_rows(self._packed), None
+        return self.rows
+
     def succeed(self, receipt: Receipt) -> None:
         """Resolve every sender's futures with the records' offsets."""
         offset = receipt.first_offset
+        if self.share is not None:
+            self.share.outcome = range(offset, offset + len(self.share.positions))
         for sender in self._senders:
             offset = sender.succeed(offset)
 
     def fail(self, failure: CuteError) -> list[tuple[AnyFuture, int]]:
         """Fail all futures; return them, each with its number of records."""
+        if self.share is not None:
+            self.share.outcome = failure
         for sender in self._senders:
             sender.fail(failure)
         return [*chain.from_iterable(sender.outcomes() for sender in self._senders)]
+
+    def resolve_shares(
+        self, shares: Sequence[Share]
+    ) -> dict[CuteError, list[tuple[AnyFuture, int]]]:
+        """Resolve the futures of a topic's batch; return those of each failure, as `fail` does."""
+        results: list[int | CuteError] = [0] * self.count
+        for share in shares:
+            assert share.outcome is not None
+            own: Iterable[int | CuteError]
+            own = share.outcome if isinstance(share.outcome, range) else repeat(share.outcome)
+            for position, result in zip(share.positions, own, strict=False):
+                results[position] = result
+        unresolved = iter(results)
+        futures = [
+            sender.resolve_each([*islice(unresolved, sender.count)]) for sender in self._senders
+        ]
+        failed: defaultdict[CuteError, list[tuple[AnyFuture, int]]] = defaultdict(list)
+        if any(isinstance(share.outcome, CuteError) for share in shares):
+            for future, result in zip(chain.from_iterable(futures), results, strict=True):
+                if isinstance(result, CuteError):
+                    failed[result].append((future, 1))
+        return failed

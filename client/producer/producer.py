@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from time import monotonic
 from types import TracebackType
 from typing import Self
 
 from msgspec import UNSET, UnsetType
 
-from ..arguments import checked_compression, checked_count
 from ..blocking.process_end import process_end
 from ..blocking.sent_future import SentFuture
 from ..cancellation import shielded_cleanup
@@ -22,53 +21,22 @@ from ..errors import ClientUnusable, CuteError, Refused
 from ..loggers import get_logger
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
 from ..record import Data, Record, build_record
+from ..transport.routes import Route
 from . import open_producers
 from .bulk import Bulk, listed_values
+from .config import ProducerConfig
 from .pending_batch import PendingBatch
 from .producer_pool import RegisteredProducer
 from .send_window import SendBatch, SendWindow
+from .topic_window import FindRoute, TopicWindow
 from .unchecked_failures import UncheckedFailures
 
 _log = get_logger(__name__)
 
-BATCH_RECORDS_MAX = 10_000
+_PART_FILL = 0.8
+_NOT_CLOSED = "their producer was not closed"
 CHECKING_S = 0.25
 """Time that a program gets to check the futures of a dropped producer, before it logs failures."""
-
-
-@dataclass(frozen=True, slots=True)
-class ProducerConfig:
-    """A batching producer's settings. Raises TypeError or ValueError that names the setting."""
-
-    linger_ms: float = 5
-    """Time that a batch's first record waits for more; longer while `in_flight` is reached."""
-    batch_bytes: int = 131072
-    """Size at which a batch is sent; a larger record is a batch of its own."""
-    in_flight: int = 5
-    """Maximum number of batches that are sent and not yet acknowledged."""
-    compression: str | None = None
-    """`zstd` or `lz4`: batches are compressed before sending, if that makes them smaller."""
-    buffer_bytes: int = 32 * 1024 * 1024
-    """Maximum of bytes accepted and not yet acknowledged; `send` waits for room."""
-    timeout_s: float = 30.0
-    """Time for which a batch is retried, from its first attempt."""
-    batch_records: int = BATCH_RECORDS_MAX
-    """Number of records at which a batch is sent."""
-
-    def __post_init__(self) -> None:
-        if not isinstance(self.linger_ms, int | float) or isinstance(self.linger_ms, bool):
-            raise TypeError(f"linger_ms: expected a number, got {type(self.linger_ms).__name__}")
-        if not 0 <= self.linger_ms < float("inf"):
-            raise ValueError(
-                f"linger_ms: expected a finite number, 0 or more, got {self.linger_ms}"
-            )
-        for name in ("batch_bytes", "in_flight", "buffer_bytes", "batch_records"):
-            checked_count(name, getattr(self, name), least=1)
-        if self.batch_records > BATCH_RECORDS_MAX:
-            raise ValueError(
-                f"batch_records: expected at most {BATCH_RECORDS_MAX}, got {self.batch_records}"
-            )
-        checked_compression(self.compression)
 
 
 def sized_row(
@@ -90,8 +58,11 @@ class BatchingProducer:
 
     Leaving `async with` sends every accepted record, also after an exception. Futures report
     failures: after a refused batch later ones continue; if a batch's outcome stays unknown, all
-    records accepted until then fail with OutcomeUnknown. Leaving raises the first failure whose
-    future was never inspected.
+    records accepted until then fail with OutcomeUnknown. Leaving and `flush` raise the first
+    failure whose future was never inspected.
+
+    On a topic, each record goes to its key's partition, or without a key to the first. The order
+    then holds within each partition and for each key, and a future has the offset in the partition.
     """
 
     def __init__(
@@ -101,7 +72,9 @@ class BatchingProducer:
         *,
         append: SendBatch,
         register: Callable[[float], Awaitable[RegisteredProducer]],
+        find_route: FindRoute,
         on_close: Callable[[BatchingProducer], None],
+        on_drop: Callable[[UncheckedFailures], object] = UncheckedFailures.take,
         bind_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.get_running_loop,
     ) -> None:
         self.stream = stream
@@ -111,6 +84,7 @@ class BatchingProducer:
         self._buffer_bytes = config.buffer_bytes
         self._linger_s = config.linger_ms / 1000
         self._on_close = on_close
+        self._on_drop = on_drop
         self._bind_loop = bind_loop
         self._unseen = UncheckedFailures()
         self._is_checked_at_exit = True
@@ -125,13 +99,18 @@ class BatchingProducer:
         self._closed_count = 0
         self._settled_count = 0
         self._settling: asyncio.Future[None] | None = None
+        self._flushes: dict[object, CuteError | None] = {}
+        """The waiting calls of `flush`, each with the failure that another one has raised."""
         self._is_turn_due = False
         self._is_closed = False
         self._is_dropped = False
         """True if the `SyncProducer` that owns this one has been finalized."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._runner: asyncio.Task[None] | None = None
-        self._window = SendWindow(
+        self._new_topic_window = partial(
+            TopicWindow, stream, config, append=append, register=register, find_route=find_route
+        )
+        self._window: SendWindow | TopicWindow = SendWindow(
             stream,
             in_flight=config.in_flight,
             timeout_s=config.timeout_s,
@@ -351,11 +330,38 @@ class BatchingProducer:
         if self._is_closed:
             return
         if self._runner is None or self._runner.done():
-            self._runner = asyncio.create_task(self._window.run())
+            self._runner = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        """Send batches until cancelled; once the stream proves to be a topic, by their keys."""
+        if isinstance(self._window, SendWindow):
+            self._begin_routing(await self._window.run())
+        await self._window.run()
+
+    def _begin_routing(self, unsent: Iterable[PendingBatch]) -> None:
+        self._window.detach()
+        self._window = self._new_topic_window(
+            close_open_batch=self.close_batch,
+            on_resolved=self._on_resolved,
+            on_route=self._scale_batches,
+            unseen=self._unseen,
+        )
+        for batch in unsent:
+            self._window.submit(batch)
+
+    def _scale_batches(self, route: Route) -> None:
+        """Collect a batch for each partition at once, as far as the buffer has room for that."""
+        config = self.config
+        room = config.buffer_bytes // ((config.in_flight + 1) * config.batch_bytes)
+        factor = max(1, min(len(route.partitions), room))
+        # Less than the limits, so that a part with more than its share still fits.
+        scale = max(1.0, factor * _PART_FILL)
+        self._batch_bytes = int(config.batch_bytes * scale)
+        self._batch_records = int(config.batch_records * scale)
 
     def _on_resolved(self, batch: PendingBatch) -> None:
         self._buffered_bytes -= batch.size
-        self._settled_count += 1
+        self._settled_count += batch.joined_count
         self._wake_waiters()
         if self._is_due:
             self.end_linger()
@@ -377,8 +383,23 @@ class BatchingProducer:
     async def flush(self) -> None:
         """Send all accepted records and wait for their outcomes.
 
-        Failures are not raised here, but by the records' futures.
+        Raises the first failure whose future was never inspected, and so do the other calls that
+        are waiting then. All failures so far then count as inspected; the producer stays usable.
         """
+        call = object()
+        self._flushes[call] = None
+        try:
+            await self._drain()
+            if (failure := self._unseen.take()) is not None:
+                self._flushes = {each: old or failure for each, old in self._flushes.items()}
+            if (failure := self._flushes[call]) is not None:
+                raise failure
+        finally:
+            failure = None  # its traceback holds this frame: a cycle with the caller's too
+            del self._flushes[call]
+
+    async def _drain(self) -> None:
+        """Send all accepted records and wait for their outcomes, whatever those are."""
         self._check_can_flush()
         self.close_batch()
         wanted = self._closed_count
@@ -395,12 +416,12 @@ class BatchingProducer:
             return
         self._check_can_flush()
         try:
-            await self.flush()
+            await self._drain()
         except BaseException:
             await self.end(0)
             raise
         await self.abort()
-        _, failure = self._unseen.take()
+        failure = self._unseen.take()
         if failure is not None:
             try:
                 raise failure
@@ -409,29 +430,31 @@ class BatchingProducer:
 
     async def _close_dropped(self) -> None:
         """Flush without a time limit, log unchecked failures and close, unless it is used again."""
-        await self.flush()
+        await self._drain()
         if self._unacknowledged_count and not self._is_closed:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CHECKING_S):
                     await self._wait_for_outcome()
         if self._is_dropped and not self._buffered_bytes and not self._is_closed:
-            self.log_unseen()
+            self._log_unacknowledged(_NOT_CLOSED)
+            self._on_drop(self._unseen)
             await self.abort()
 
-    async def end(self, seconds: float) -> None:
-        """Close within `seconds`, and log failures, since there is no caller to raise them to."""
+    async def end(self, seconds: float) -> CuteError | None:
+        """Close within `seconds`, and return the result of `log_unseen`."""
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await self.flush()
+                    await self._drain()
         finally:
             await self.abort()
-            self.log_unseen()
+            failure = self.log_unseen()
+        return failure
 
-    def log_unseen(self) -> None:
-        """Log how many records are pending, or failed without their futures being inspected."""
-        self._log_unacknowledged("their producer was not closed")
-        self._unseen.take()
+    def log_unseen(self) -> CuteError | None:
+        """Log how many records are pending or have failed unnoticed; return the first failure."""
+        self._log_unacknowledged(_NOT_CLOSED)
+        return self._unseen.take()
 
     @property
     def _unacknowledged_count(self) -> int:
@@ -481,21 +504,35 @@ class BatchingProducer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        try:
+        with BlockExit(error, trace):
             await self.close()
-        except CuteError as failure:
-            if error is None:
-                raise
-            add_failure(error, trace, failure)
 
 
-def add_failure(error: BaseException, trace: TracebackType | None, failure: CuteError) -> None:
-    """Attach the producer's `failure` as a note to `error`, the exception that is leaving the
-    producer's `with` block with the traceback `trace`, and would otherwise hide the failure.
+class BlockExit:
+    """A context manager around the `close` that ends a program's `with` block.
+
+    `error` is the exception that is leaving that block, with the traceback `trace`. A failure of
+    `close` is attached to it as a note, so that neither hides the other. The failure is raised if
+    there is no such exception, or if that is `sys.exit(0)`.
     """
-    if failure is error:
-        error.__traceback__ = trace  # closing has added the caller's frame, which holds it: a cycle
-    else:
-        error.add_note(f"Also, records sent earlier were refused or lost: {failure}")
-    if isinstance(error, asyncio.CancelledError | GeneratorExit):  # their notes are never printed
-        _log.error("records sent before a cancellation were refused or lost: %s", failure)
+
+    def __init__(self, error: BaseException | None, trace: TracebackType | None) -> None:
+        is_success = isinstance(error, SystemExit) and not error.code
+        self._error = None if is_success else error
+        self._trace = trace
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, failure: BaseException | None, _: object) -> bool:
+        error = self._error
+        if error is None or not isinstance(failure, CuteError):
+            return False
+        if failure is error:
+            # Closing has added the caller's frame, which holds the error: a cycle.
+            error.__traceback__ = self._trace
+        else:
+            error.add_note(f"Also, records sent earlier were refused or lost: {failure}")
+        if isinstance(error, asyncio.CancelledError | GeneratorExit):  # their notes are not printed
+            _log.error("records sent before a cancellation were refused or lost: %s", failure)
+        return True

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from time import monotonic
 
@@ -28,6 +29,7 @@ from ..errors import (
 )
 from ..forks import current_process_id
 from ..models.streams import Receipt
+from ..partitions import FIRST_SUFFIX
 from ..transport.lifetime import Lifetime
 from ..transport.retry import Attempts, refusal_or_unknown
 
@@ -37,6 +39,8 @@ STREAMS_MAX = 10_000
 """
 _LOST_MAX = 3
 """Number of new producers that one append tries after the cluster has forgotten its producer."""
+_ORDER_S = 0.25
+"""Longest wait of an append for the registrations of earlier ones."""
 
 Stamp = tuple[int, int, int]
 """The producer id, epoch and sequence number by which the cluster deduplicates a batch."""
@@ -76,9 +80,10 @@ class RegisteredProducer:
         return len(self._sequences) >= STREAMS_MAX
 
     def stamp(self, stream: str) -> Stamp:
-        return (self.id, self.epoch, self._sequences.get(stream, 0))
+        return (self.id, self.epoch, self._sequences.get(stream.removesuffix(FIRST_SUFFIX), 0))
 
     def advance(self, stream: str) -> None:
+        stream = stream.removesuffix(FIRST_SUFFIX)  # both names share one sequence
         self._sequences[stream] = self._sequences.get(stream, 0) + 1
 
 
@@ -98,6 +103,8 @@ class ProducerPool:
         self._waiting: deque[asyncio.Future[None]] = deque()
         """Appends that wait for a slot. A semaphore would cost a twentieth of an append's time."""
         self._free: list[RegisteredProducer] = []
+        self._last_registered: asyncio.Event | None = None
+        """The end of the newest registration."""
 
     async def append(
         self,
@@ -124,7 +131,7 @@ class ProducerPool:
             while True:
                 producer = self._take_idle_producer()
                 if producer is None:
-                    producer = await self._register(stream, attempts.deadline)
+                    producer = await self._register_in_order(stream, attempts)
                 attempts.cluster = producer.cluster
                 try:
                     receipt = await send(producer.stamp(stream))
@@ -149,11 +156,26 @@ class ProducerPool:
             if needs_slot:
                 self._release_slot()
 
+    async def _register_in_order(self, stream: str, attempts: Attempts) -> RegisteredProducer:
+        """Register a producer, and wait briefly for earlier appends that are registering theirs."""
+        await self._lifetime.switch_to_loop()
+        earlier = self._last_registered
+        registered = self._last_registered = asyncio.Event()
+        try:
+            producer = await self._register(stream, attempts.deadline)
+            if earlier is not None and not earlier.is_set():
+                wait_s = min(_ORDER_S, attempts.remaining_s(monotonic()) / 2)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s):
+                        await earlier.wait()
+            return producer
+        finally:
+            registered.set()
+
     async def _wait_for_slot(self, attempts: Attempts) -> None:
         granted = self._lifetime.check_loop().create_future()
         self._waiting.append(granted)
         try:
-            # Not wait_for: Python 3.11's swallows a cancellation that comes with the result.
             async with asyncio.timeout(attempts.remaining_s(monotonic())):
                 await granted
         except (TimeoutError, asyncio.CancelledError) as error:

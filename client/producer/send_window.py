@@ -15,6 +15,8 @@
   far fails with OutcomeUnknown; later records are sent by a newly registered producer.
 - Sequence taken by a clone of this process: a later batch may have been appended after the clone's.
   All flights are awaited, and only those after the last appended one are sent again.
+- The stream is a topic: a node says so only of a batch that it has not stored, and never will. As
+  after any refusal, no later one is stored either, so `run` returns them all, to be routed.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from ..errors import (
     IdempotencyConflict,
     OutcomeUnknown,
     OutOfOrderSequence,
+    PartitionRequired,
     Refused,
 )
 from ..models.streams import Receipt
@@ -132,18 +135,30 @@ class SendWindow:
         self._queue.append(batch)
         self._wake.set()
 
-    async def run(self) -> None:
-        """Send batches and resolve them until cancelled."""
+    async def run(self) -> list[PendingBatch]:
+        """Send batches and resolve them until cancelled.
+
+        If the stream proves to be a topic, return the batches that are left, oldest first.
+        """
         try:
             while True:
                 self._wake.clear()
                 while self._flights and _is_done(self._flights[0]):
+                    if _names_topic(self._flights[0]):
+                        return await self._take_unsent()
                     await self._resolve_oldest()
                 await self._fill_window()
                 if not (self._flights and _is_done(self._flights[0])):
                     await self._wake.wait()
-        finally:
+        except BaseException:
             await self.close()
+            raise
+
+    async def _take_unsent(self) -> list[PendingBatch]:
+        await self._requeue_in_flight()
+        unsent = [*self._queue]
+        self._queue.clear()
+        return unsent
 
     async def close(self) -> None:
         """Fail all unresolved batches with OutcomeUnknown. `run` must not be running."""
@@ -353,6 +368,10 @@ def _is_sequence_taken(flight: _InFlightBatch, refusal: Refused) -> bool:
         expected = refusal.facts.get("expected")
         return isinstance(expected, int) and expected > flight.stamp[2]
     return isinstance(refusal, IdempotencyConflict)
+
+
+def _names_topic(flight: _InFlightBatch) -> bool:
+    return flight.task is not None and isinstance(flight.task.result(), PartitionRequired)
 
 
 def _is_done(flight: _InFlightBatch) -> bool:

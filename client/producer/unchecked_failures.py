@@ -1,4 +1,4 @@
-"""Failed futures that nobody inspected: their producer warns of them, and raises one at its end."""
+"""Failed futures that nobody inspected: a flush or a close raises the first."""
 
 from __future__ import annotations
 
@@ -128,16 +128,25 @@ class UncheckedFailures:
             return 0, None
         return sum(each.record_count for each in unseen) + self._left_out, unseen[0].cause
 
-    def take(self) -> tuple[int, CuteError | None]:
-        """Return the number of uninspected failed records and the first failure; forget them."""
-        count, _ = self.peek()
+    def take(self) -> CuteError | None:
+        """Return the first unchecked failure, and count all of them as checked.
+
+        A `send_many` stays as long as some of its batches are pending.
+        """
         failures = [each.future.exception() for each in self._unchecked()]
-        self._failed.clear()
+        self.sweep()
         self._raised = []
         self._left_out = 0
         first = failures[0] if failures else None
         assert first is None or isinstance(first, CuteError)
-        return count, first
+        return first
+
+    def take_over(self, other: UncheckedFailures) -> None:
+        """Move the oldest unchecked future of `other` here, and count the others as checked."""
+        for entry in other._unchecked()[:1]:
+            other._failed.pop(entry.future, None)
+            self.add([(entry.future, entry.record_count)], entry.cause)
+        other.take()
 
     def _unchecked(self) -> list[_Failed]:
         return [each for each in [*self._failed.values()] if _is_unchecked(each.future)]

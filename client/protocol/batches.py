@@ -20,8 +20,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from itertools import repeat
-from typing import Any, TypeAlias, TypeVar, cast
+from itertools import repeat, starmap
+from typing import Any, TypeAlias, cast
 
 import msgspec
 
@@ -56,7 +56,6 @@ _SparseRow: TypeAlias = tuple[
     bytes | None, bytes | None, dict[str, str] | None, int | None, int
 ]  # fmt: skip
 
-T = TypeVar("T")
 
 _encoder = msgspec.msgpack.Encoder()
 # Typed decoding stops at the first byte that does not fit: time and memory depend on a body's size,
@@ -82,7 +81,8 @@ class RecordRow(msgspec.Struct, array_like=True, gc=False):
 def to_row(record: Record) -> RecordRow:
     """Return a checked record as a row."""
     headers = to_stored(record.headers) if record.headers else None
-    return RecordRow(record.key, record.value, headers, record.timestamp)
+    timestamp = record.timestamp and int(record.timestamp)  # the packer refuses subclasses
+    return RecordRow(record.key, record.value, headers, timestamp)
 
 
 def row_size(row: RecordRow) -> int:
@@ -133,6 +133,16 @@ def pack_rows(rows: Sequence[RecordRow | bytes], compression: str | None = None)
         max_timestamp = max(stamps, default=0)
     packed = PackedBody(_encoder.encode(whole), 0, len(rows), max_timestamp)
     return packed if compression is None else _compress_body(packed, CODECS[compression])
+
+
+def packed_size(rows: Sequence[RecordRow | bytes]) -> int:
+    """Return about how many bytes `rows` take in a body, in less time than `row_size` needs."""
+    return len(_encoder.encode(rows))
+
+
+def unpack_rows(packed: PackedBody) -> list[RecordRow | bytes]:
+    """Return the rows that `pack_rows` has packed."""
+    return [*starmap(RecordRow, _decode_rows(packed.with_stamp()))]
 
 
 async def pack_rows_in_thread(
@@ -332,7 +342,9 @@ def _check_count(expected: int, count: int) -> None:
         raise MalformedResponse(f"expected {expected} records in the batch, got {count}")
 
 
-def _decode_with(decoder: msgspec.msgpack.Decoder[T], data: bytes | memoryview | msgspec.Raw) -> T:
+def _decode_with[T](
+    decoder: msgspec.msgpack.Decoder[T], data: bytes | memoryview | msgspec.Raw
+) -> T:
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -400,10 +412,7 @@ def _crc32c() -> Callable[..., int]:
 @cache
 def _zstd() -> Any:
     with importing:
-        if sys.version_info >= (3, 14):
-            from compression import zstd
-        else:
-            from backports import zstd
+        from compression import zstd
     return zstd
 
 

@@ -2,6 +2,9 @@
 
 The node sends while it has credit, a number of bytes that is renewed as pages are taken. Long polls
 are used instead if the node does not support the framed protocol, or the tail is filtered.
+
+One among many partitions waits for records with little credit, or with a small long poll. Once it
+is behind, it borrows credit from its budget, or takes turns at large pages.
 """
 
 from __future__ import annotations
@@ -9,15 +12,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from ..errors import OffsetTrimmed, SessionLost, UnknownStream
+from ..errors import SessionLost, UnknownStream
 from ..models.streams import Page, StoredPage
-from ..partitions import warn_of_partitions
+from ..partitions import partition_required
 from ..protocol.frames import PageHead
 from ..protocol.undecoded import UndecodedBatches
 from ..read_budget import PageDecoder
 from ..transport.caller import ClusterCaller
-from ..transport.framed import Subscription
-from ..transport.freshness import SESSION
+from ..transport.framed import CREDIT_BYTES, Subscription
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,9 @@ class PushedPages:
         self._next_offset: int | None = None
         self._decoder = decoder
         self._waits = waits
+        self._is_behind = False
+        """True if the latest page has advanced, but not to the end of the stream."""
+        self._borrowed_credit = 0
 
     @property
     def stream_id(self) -> str | None:
@@ -85,6 +90,7 @@ class PushedPages:
         self._decoder.count(page.records)
         self._stream_id = page.stream_id
         self._seen = page.index
+        self._is_behind = page.next_offset != offset and page.next_offset < page.high_watermark
         return page
 
     async def _polled_page(self, position: ReadPosition) -> Page:
@@ -92,18 +98,17 @@ class PushedPages:
         if decoder.has_rest_at(position.offset):
             return await self._poll(position)
         decoder.drop_rest()
-        if self._waits or decoder.budget is None:
+        if decoder.budget is None or (self._waits and not self._is_behind):
             return await self._poll(position)
         async with decoder.turn():
             return await self._poll(position)
 
     async def _next_pushed_page(self, offset: int | None) -> Page | None:
         """Return the pushed page at `offset`, subscribing first if necessary; None if no
-        subscription can be opened at the preferred node, or if that lags behind the session.
+        subscription can be opened at the preferred node.
         """
         session, budget = self._caller.session, self._decoder.budget
         after = 0
-        preferred_index = session.index_to_prefer(SESSION) if self._seen is None else 0
         try:
             if self._subscription is None or offset is None or offset != self._next_offset:
                 self.close()
@@ -119,10 +124,7 @@ class PushedPages:
                 head, batches = await self._caller.subscriptions.next_page(
                     self._subscription, after
                 )
-                if head.index < preferred_index:
-                    self.close()
-                    return None
-                warn_of_partitions(self.stream, head.partitions, self._caller.partitioned)
+                self._borrow_credit(self._subscription, head)
                 self._decoder.begin(_stored_page(self.stream, head, batches))
             page = await self._decoder.next_page()
         except SessionLost:
@@ -133,21 +135,37 @@ class PushedPages:
         except UnknownStream:
             self.close()
             return None  # the poll reports whether another stream has taken the name
-        except OffsetTrimmed:
-            self.close()
-            if preferred_index:
-                return None  # the node may still have a stream that this client has replaced
-            raise
         except BaseException:
             self.close()
             raise
         self._next_offset = page.next_offset
         session.advance(page.index)
-        if self._subscription is not None and self._caller.subscriptions.has_better_node(
-            self._subscription, self.stream
-        ):
+        if self._should_subscribe_again(page):
             self.close()
         return page
+
+    def _borrow_credit(self, subscription: Subscription, head: PageHead) -> None:
+        """Give a subscription that is behind the credit of a lone reader, if the budget allows."""
+        budget = self._decoder.budget
+        if budget is None or head.next_offset >= head.high_watermark:
+            return
+        missing = CREDIT_BYTES - subscription.credit_bytes
+        if missing > 0 and budget.lend_credit(missing):
+            self._borrowed_credit = missing
+            subscription.add_credit(missing)
+
+    def _should_subscribe_again(self, page: Page) -> bool:
+        """Return whether another node is better, or another partition needs the borrowed credit.
+
+        Only the end of a subscription takes its credit back from the node.
+        """
+        if self._subscription is None:
+            return False
+        budget = self._decoder.budget
+        has_idle_loan = self._borrowed_credit > 0 and page.next_offset >= page.high_watermark
+        if has_idle_loan and budget is not None and budget.is_credit_wanted:
+            return True
+        return self._caller.subscriptions.has_better_node(self._subscription, self.stream)
 
     def _required_index(self) -> int | None:
         """Return the Raft index that a node must have applied; None means the session token.
@@ -166,12 +184,18 @@ class PushedPages:
         """Cancel the subscription at the node, and drop what was received but not returned."""
         self._decoder.drop_rest()
         self._decoder.release()
+        if self._decoder.budget is not None and self._borrowed_credit:
+            self._decoder.budget.return_credit(self._borrowed_credit)
+            self._borrowed_credit = 0
         subscription, self._subscription = self._subscription, None
         if subscription is not None:
             subscription.close()
 
 
 def _stored_page(stream: str, head: PageHead, batches: bytes) -> StoredPage:
+    """Raises PartitionRequired if the node has pushed a topic's first partition for the topic."""
+    if head.partitions > 1 and "@" not in stream:
+        raise partition_required(stream, head.partitions)
     return StoredPage(
         stream,
         UndecodedBatches(batches, head.offset, head.next_offset),

@@ -94,7 +94,7 @@ class Tail:
 
     async def pages(
         self, *, progress: bool = False, until_empty: bool = False
-    ) -> AsyncGenerator[Page, None]:
+    ) -> AsyncGenerator[Page]:
         """Yield pages with records, in order and without gaps: forever, or `until_empty`.
 
         With `progress`, also yield an empty page when the position has advanced without records.

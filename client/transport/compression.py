@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ..errors import BatchTooLarge, CuteError, InvalidRequest
 from .call import Call
@@ -13,8 +13,6 @@ from .failures import NoRoute
 from .numbering import Send
 from .proxies import is_from_proxy
 from .retry import Attempts
-
-T = TypeVar("T")
 
 BODY_BYTES_MIN: Final = 4096
 """Smallest body that is compressed."""
@@ -31,7 +29,7 @@ class BodyCompression:
         self._compress = compress
         self._resumes_at = float("-inf")
 
-    async def attempt(
+    async def attempt[T](
         self, send: Send[T], call: Call, node: str, attempts: Attempts, decode: Callable[[Any], T]
     ) -> T | CuteError:
         """Send an attempt compressed, and again as it is if the encoding may have been refused."""

@@ -8,7 +8,7 @@ import socket
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakSet
 
 from aiohappyeyeballs import AddrInfoType, start_connection
@@ -30,8 +30,6 @@ _KEEPALIVE: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
 there. The peer's kernel answers the probes, however busy its programs are.
 """
 
-P = TypeVar("P", bound=asyncio.BaseProtocol)
-
 
 def is_closed_by_peer(transport: asyncio.Transport) -> bool:
     """Return whether the peer has closed the connection, even if the event loop has yet to notice.
@@ -44,7 +42,7 @@ def is_closed_by_peer(transport: asyncio.Transport) -> bool:
     return has_hung_up(connection.fileno())
 
 
-async def connect_protocol(
+async def connect_protocol[P: asyncio.BaseProtocol](
     protocol: Callable[[], P],
     host: str,
     port: int,

@@ -8,8 +8,9 @@ from collections.abc import Awaitable, Mapping
 from dataclasses import replace
 from functools import partial
 from time import monotonic
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
+from ...common.shared_calls import CALLS_HEADER
 from ...common.uploads import UPLOADS_HEADER, format_sizes
 from ..errors import (
     ClientUnusable,
@@ -26,6 +27,7 @@ from .diagnosis import Arrival, Diagnosis
 from .direct import BATCH_BYTES_MAX, DirectConnection, DirectHttp, DirectPool, DirectReads
 from .endpoints import Endpoints
 from .failures import NoResponse, NoRoute, NotSent, RefusedByProxy
+from .first_partition import with_bare_names
 from .framed import error_from_frame
 from .framed_pool import FramedPool, FramedResponse
 from .hedging import HEDGE_S, SCAN_EXTRA_S, HedgedRead, Hedging
@@ -56,7 +58,6 @@ after all of it has arrived.
 PROBE = Call("GET", wire.build_path("v1", "cluster"))
 """The request for a node's view of the cluster."""
 
-T = TypeVar("T")
 Response: TypeAlias = HttpResponse | FramedResponse
 
 
@@ -99,11 +100,13 @@ class Connections:
         """
         if not call.writes:
             self._hedging.budget.record_read()
+        if attempts.sharing is not None:
+            attempts.sharing.is_in_transit = False
         if self._lifetime.is_off_loop():
             return self._request_directly(call, node, attempts)
         return self._watched(self._request(call, node, attempts), call, node, attempts)
 
-    async def _watched(
+    async def _watched[T](
         self,
         request: Awaitable[T],
         call: Call,
@@ -144,10 +147,8 @@ class Connections:
             is_bound=call.affinity is not None,
             is_urgent=call.is_urgent,
         )
-        if self._endpoints.read_from and call.freshness is not None:
-            waiting.is_held = True
-            waiting.needs_leader_index = call.is_linearizable
-            self._watch.watch_for_lag(waiting, max(self._session.index, call.given_index), began)
+        if call.freshness is not None:
+            self._watch_read(call, waiting, began)
         self._watch.begin(waiting)
         hedged = None
         if not call.writes and selection.may_be_balancer(self._endpoints, node):
@@ -167,6 +168,14 @@ class Connections:
                 self._hedging.end(hedged)
             if reasons:
                 task.uncancel()
+
+    def _watch_read(self, call: Call, waiting: Waiting, began: float) -> None:
+        """Have a read leave a node that is cut off or lags, unless any state will do for it."""
+        if call.is_linearizable:
+            waiting.is_held = waiting.is_linearizable = waiting.needs_leader_index = True
+        if self._endpoints.read_from:
+            waiting.is_held = True
+            self._watch.watch_for_lag(waiting, max(self._session.index, call.given_index), began)
 
     def _hedge(
         self, call: Call, attempts: Attempts, waiting: Waiting, direct: DirectHttp | None
@@ -201,7 +210,7 @@ class Connections:
         call = call.with_remaining_wait(0)
         try:
             response = await self.send_http(call, node, attempts, reuses_connection=False)
-        except (NotSent, NoResponse, ClientUnusable):
+        except NotSent, NoResponse, ClientUnusable:
             return None
         return response if self.is_final(response) else None
 
@@ -241,7 +250,7 @@ class Connections:
             for size, arrival in uploads.items():
                 arrival.record(size, response, node_count)
             return view
-        except (NoRoute, RefusedByProxy, wire.MalformedResponse):
+        except NoRoute, RefusedByProxy, wire.MalformedResponse:
             return None
         except (NotSent, NoResponse, ClientUnusable) as error:
             raise ConnectionError(str(error)) from error
@@ -335,7 +344,7 @@ class Connections:
             return None
         try:
             timeout_s = self._timeout_s(call, attempts)
-            head = call.framed.head(_server_timeout_ms(timeout_s))
+            head = call.framed.head(_server_timeout_ms(timeout_s), connection.name_of)
             if not connection.fits(head, call.body):
                 return None
             # Set until the node refuses: a signal handler may raise a refusal of its own.
@@ -403,6 +412,8 @@ class Connections:
             timeout_s=timeout_s,
             timeout_ms=_server_timeout_ms(timeout_s),
             extra_time=Overtime(self.overtime, node, attempts, timeout_s).extra_s,
+            calls=1 if attempts.sharing is None else attempts.sharing.calls,
+            before_sending=attempts.before_sending,
         )
         if response is not None and not self._must_forward(response.failure()):
             return response
@@ -432,17 +443,22 @@ class Connections:
         self, call: Call, attempts: Attempts, timeout_s: float
     ) -> tuple[str, str, dict[str, str], bytes | None]:
         """Return the method, target, headers and body of an attempt."""
+        if not self._session.has_topics:
+            call = with_bare_names(call)
         query = {**call.query}
-        if (freshness := call.freshness) is not None and self._session.requires_token(freshness):
-            query["after"] = max(self._session.index, freshness.given_index) or None
+        if (freshness := call.freshness) is not None and freshness.session != "unused":
+            if "consistency" not in query:  # a node's default would be linearizable
+                query["consistency"] = "local"
+            if self._session.requires_token(freshness):
+                query["after"] = max(self._session.index, freshness.given_index) or None
         if call.tells_timeout:
             query["timeout_ms"] = _server_timeout_ms(timeout_s)
         headers = {"Accept": wire.MSGPACK, **call.headers}
         cluster = attempts.cluster or self._session.cluster
         if cluster is not None:
             headers[wire.CLUSTER_HEADER] = cluster
-        if attempts.preference is not None:
-            headers[wire.PREFER_INDEX_HEADER] = attempts.preference.header(monotonic())
+        if attempts.sharing is not None and call.writes:
+            headers[CALLS_HEADER] = str(attempts.sharing.calls)
         method, address, body = call.method, call.path + wire.build_query(query), call.body
         if method == "QUERY" or (method == "GET" and len(address) > wire.ADDRESS_BYTES_MAX):
             method, address, body = "QUERY", call.path, wire.build_query(query)[1:].encode()
@@ -469,6 +485,7 @@ class Connections:
             owner=attempts,
             extra_time=Overtime(self.overtime, node, attempts, timeout_s).extra_s,
             is_patient=call.is_patient,
+            before_sending=attempts.before_sending,
         )
         self._endpoints.record_fitness(node, response.headers.get(wire.UNFIT_HEADER))
         return response

@@ -67,7 +67,7 @@ class Arrival:
 
 
 def _sees_uploads(response: HttpResponse) -> bool:
-    """Return False for an older node, and behind a proxy like nginx, which may buffer requests."""
+    """Return False behind a proxy like nginx, which may buffer requests."""
     return UPLOADS_HEADER in response.headers and "aiohttp" in response.headers.get("Server", "")
 
 

@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from time import monotonic
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from urllib.parse import urlsplit
 from weakref import WeakSet, finalize
 
@@ -25,7 +25,7 @@ from ...common.platforms import tcp_send_state
 from ..loggers import get_logger
 from ..platforms import has_poll
 from ..protocol import frames
-from ..protocol.frames import Frame, MalformedFrame, ProblemResponse, ReceiptResponse
+from ..protocol.frames import Frame, MalformedFrame, ProblemResponse, ReceiptResponse, frame_namer
 from . import http
 from .connecting import CONNECT_TIMEOUT_S, connected_socket
 from .failures import NoResponse
@@ -43,12 +43,8 @@ REOPEN_S: Final = 0.1
 _RECEIVED_BYTES_MAX: Final = 16 * 1024
 """Size of a read: a whole TLS record, so that no decrypted bytes are hidden from `poll`."""
 
-T = TypeVar("T")
-R = TypeVar("R")
-D = TypeVar("D", bound="DirectSocket[Any]")
 
-
-class DirectSocket(ABC, Generic[R]):
+class DirectSocket[R](ABC):
     """A non-blocking socket, with or without TLS, for one request at a time."""
 
     def __init__(self, node: str, connected: socket.socket) -> None:
@@ -92,11 +88,11 @@ class DirectSocket(ABC, Generic[R]):
         self._try_step(self._send)
         return not self._unsent
 
-    def _try_step(self, step: Callable[[], T]) -> T | None:
+    def _try_step[T](self, step: Callable[[], T]) -> T | None:
         """Return the result of `step`; None if the socket is not ready. Raises NoResponse."""
         try:
             return step()
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError:
             return None
         except (OSError, MalformedFrame, msgspec.MsgspecError) as error:
             if isinstance(error, OSError) and error.errno is None:
@@ -128,11 +124,11 @@ class DirectSocket(ABC, Generic[R]):
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_exception(NoResponse("the connection was closed"))
 
-    async def _send_and_receive(self, receive: Callable[[], T]) -> T:
+    async def _send_and_receive[T](self, receive: Callable[[], T]) -> T:
         await self._retry_until_ready(self._send)
         return await self._retry_until_ready(receive)
 
-    async def _retry_until_ready(self, step: Callable[[], T]) -> T:
+    async def _retry_until_ready[T](self, step: Callable[[], T]) -> T:
         """Call `step` until it no longer has to wait for the socket."""
         loop, descriptor = asyncio.get_running_loop(), self._socket.fileno()
         while True:
@@ -173,6 +169,8 @@ class DirectConnection(DirectSocket[ReceiptResponse | ProblemResponse]):
         self._last_id = 0
         self._frame_bytes_max = 0
         self._sent_bytes = 0
+        self.name_of: Callable[[str], str] = str
+        """The function that gives a stream's name in this connection's frames."""
 
     def progress(self) -> Progress | None:
         if self._sent_bytes < UPLOAD_BYTES_MIN:
@@ -213,6 +211,7 @@ class DirectConnection(DirectSocket[ReceiptResponse | ProblemResponse]):
             self._unsent = frames.name_frame(application_name)
             await self._retry_until_ready(self._send)
         self.cluster, self._frame_bytes_max = hello.cluster or None, hello.frame_bytes_max
+        self.name_of = frame_namer(hello)
         self._is_idle = not self._received
 
     async def _exchange_hello(self, request: bytes) -> frames.Hello:
@@ -304,7 +303,7 @@ class DirectHttp(DirectSocket[ResponseParser]):
         return response
 
 
-class DirectPool(Generic[D]):
+class DirectPool[D: "DirectSocket[Any]"]:
     """The owner of one direct connection. Any thread may `take_idle` it and `release`; the
     other methods run on the event loop.
     """

@@ -25,5 +25,9 @@ class NoRoute(NotSent):
         self.status = status
 
 
+class Withdrawn(NotSent):
+    """A call of a shared request was cancelled before the request was sent."""
+
+
 class NoResponse(Exception):
     """The request may have been applied, but its response did not arrive."""

@@ -12,8 +12,9 @@ attempt is abandoned, and retried elsewhere, when
 - the node asked is silent for a while, and `WAITED_S` longer than another node takes to respond. A
   write waits longer for a node that is still the leader: any other node would forward it there;
 - a page or a long poll is overdue, and the leader has lost contact with that node too;
-- with `read_from`, a read waits for a Raft index that was committed `LAG_S` ago, and that the node
-  has not applied;
+- a linearizable read waits at a node without contact to a leader, and another node has contact;
+- a linearizable read, or any read with `read_from`, waits for a Raft index that was committed
+  `LAG_S` ago, and that the node has not applied;
 - a download is slow because of its node's own link (`slow_links.py`).
 
 A node whose bytes are moving is not silent, and a response that has begun outlasts a change of
@@ -84,7 +85,7 @@ NO_CONTACT_MS = 500
 it as down.
 """
 LAG_S = 0.1
-"""Time after a commit within which a node must apply it, to keep the reads of `read_from`."""
+"""Time after a commit within which a node must apply it, to keep the reads that need it."""
 TIMER_SLACK_S = 0.02
 """Time by which an event loop's timer may fire early."""
 POLL_CHECK_S = 2.0
@@ -120,14 +121,15 @@ class Waiting:
     """A function that ends the attempt, given the reason."""
     is_held: bool = False
     """True if the attempt is a read that should leave a node without contact to the leader: a long
-    poll, a subscription, or any read under `read_from`.
+    poll, a subscription, a linearizable read, or any read under `read_from`.
     """
     index: int = 0
-    """Raft index that a read under `read_from` needs, and that the node may lack; else 0."""
+    """Raft index that a watched read needs, and that the node may lack; else 0."""
     committed_at: float | None = field(default=None, init=False)
     """A time at which `index` was known to be committed; never set for a forged index."""
+    is_linearizable: bool = field(default=False, init=False)
     needs_leader_index: bool = field(default=False, init=False)
-    """True for a linearizable read under `read_from`, until a probe of the leader sets `index`."""
+    """True for a linearizable read, until a probe of the leader sets `index`."""
     lag_timer: asyncio.TimerHandle | None = field(default=None, init=False)
     silence_timer: asyncio.TimerHandle | None = field(default=None, init=False)
     progress: Callable[[], Progress | None] | None = None
@@ -229,6 +231,8 @@ class LeaderWatch:
         """Start of each node's latest probe, if that showed a steady leader."""
         self._steady_views: dict[str, tuple[float, float]] = {}
         """End and duration of each node's latest finished probe, if that showed a steady leader."""
+        self._cut_off_at: dict[str, float] = {}
+        """Start of each node's latest probe, if that showed no contact with a leader."""
         self._slow_nodes = slow_links.SlowNodes()
         self._timer: asyncio.TimerHandle | None = None
         self._looks_at = 0.0
@@ -259,6 +263,9 @@ class LeaderWatch:
         is_checked = self._endpoints.read_from and _is_long_poll(waiting)
         if is_checked and self._poll_checks is None and not self._lifetime.is_over:
             self._poll_checks = asyncio.create_task(self._check_long_polls())
+
+    def has_attempts(self) -> bool:
+        return bool(self._waiting)
 
     def end(self, waiting: Waiting) -> None:
         self._waiting.pop(waiting, None)
@@ -369,6 +376,18 @@ class LeaderWatch:
                     del self._waiting[waiting]
                     waiting.give_up(f"it has not applied index {waiting.index}")
 
+    def _abandon_unconfirmed(self, node: str, info: ClusterInfo, asked_at: float) -> None:
+        """Abandon the linearizable reads at nodes that are cut off, if `node` is not."""
+        if not _has_contact(info):
+            self._cut_off_at[node] = asked_at
+            return
+        self._cut_off_at.pop(node, None)
+        for waiting in list(self._waiting):
+            cut_off_at = self._cut_off_at.get(waiting.node)
+            if waiting.is_linearizable and cut_off_at is not None and cut_off_at >= waiting.since:
+                del self._waiting[waiting]
+                waiting.give_up("it has no contact with a leader that could confirm the read")
+
     def record_response(self, node: str) -> None:
         """Note that `node` has responded. A calling thread may do so too."""
         now = self._heard_at[node] = monotonic()
@@ -413,7 +432,7 @@ class LeaderWatch:
 
     def _probe_all(self) -> None:
         """Probe the known nodes (at most `ASKED_MAX`) if an attempt has waited for `WAITED_S` and
-        the client knows more than one node.
+        the client knows more than one node, or has yet to find the others.
         """
         self._timer = None
         if not self._waiting:
@@ -421,7 +440,7 @@ class LeaderWatch:
         now, late_at = monotonic(), WAITED_S + min(waiting.since for waiting in self._waiting)
         if self.outage.is_lasting and not any(each.is_urgent for each in self._waiting):
             late_at = max(late_at, self._probed_all_at + round_s(len(self._endpoints.urls)))
-        if now >= late_at and len(self._endpoints.urls) > 1:
+        if now >= late_at and (len(self._endpoints.urls) > 1 or self._needs_members()):
             self._probed_all_at = now
             best = selection.candidates(self._endpoints, leader_first=True)
             everybody = dict.fromkeys([*best, *self._endpoints.urls])
@@ -434,6 +453,10 @@ class LeaderWatch:
                     timeout_s = max(SILENT_S, min(STALL_S, STALL_LATENCIES * usual_s))
                     self._start_probe(node, timeout_s, self._late.ask)
         self._schedule_probe(max(late_at, now + PERIOD_S))
+
+    def _needs_members(self) -> bool:
+        """Return whether a linearizable read waits at the only node, whose peers are unknown."""
+        return not self._endpoints.members and any(each.is_linearizable for each in self._waiting)
 
     def _awaited_nodes(self, now: float) -> set[str]:
         return {each.node for each in self._waiting if now >= each.since + WAITED_S}
@@ -485,6 +508,7 @@ class LeaderWatch:
         self.outage.record_response(info.leader)
         self._learn(info)
         self._abandon_lagging(node, info, began)
+        self._abandon_unconfirmed(node, info, began)
         if _is_steady(info):
             self._steady_at[node] = began
             self._steady_views[node] = now, now - began

@@ -13,7 +13,7 @@ from ..native import thread_id
 
 
 @coroutine
-def _suspend() -> Generator[None, None, None]:
+def _suspend() -> Generator[None]:
     yield
 
 

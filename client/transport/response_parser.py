@@ -27,6 +27,13 @@ class InvalidResponse(NoResponse):
         super().__init__(f"invalid HTTP response: {reason}")
 
 
+class _ReservedBody(BytesIO):
+    """A body that is received through a view, and may be abandoned with that view."""
+
+    def __del__(self) -> None:
+        """Do not close: that fails while a view exists, and the memory is freed anyway."""
+
+
 class ResponseParser:
     """A response that is being received.
 
@@ -147,7 +154,7 @@ class ResponseParser:
         if length is None or length > self._reserved_bytes_max:
             self._feed_body(arrived)
         elif len(arrived) < length:
-            self.body = BytesIO(bytes(length))
+            self.body = _ReservedBody(bytes(length))
             self.body.write(arrived)
             self.missing = self.body.getbuffer()[len(arrived) :]
         else:
@@ -170,7 +177,7 @@ class ResponseParser:
         try:
             for piece in [data] if self._chunks is None else self._chunks.strip(memoryview(data)):
                 self._parser.feed_data(piece)
-        except (HttpParserError, HttpParserUpgrade):
+        except HttpParserError, HttpParserUpgrade:
             if None not in self._events:
                 raise
             self.is_persistent = False  # the invalid bytes follow a complete response

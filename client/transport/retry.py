@@ -11,8 +11,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
 
+from ...common.defaults import LOCAL_ADVICE
 from ..errors import (
     BatchTooLarge,
     ClientUnusable,
@@ -22,6 +22,8 @@ from ..errors import (
     DiskFull,
     IdempotencyConflict,
     InvalidRequest,
+    NoLeader,
+    NotCaughtUp,
     OutcomeUnknown,
     RecordTooLarge,
     Refused,
@@ -29,7 +31,7 @@ from ..errors import (
     Throttled,
 )
 from .call import Call
-from .freshness import Preference
+from .failures import Withdrawn
 from .progress import Progress
 from .proxies import is_from_proxy
 from .trust import join_reasons
@@ -38,14 +40,6 @@ _CONCLUSIVE = (BatchTooLarge, IdempotencyConflict, InvalidRequest, RecordTooLarg
 """Refusals that prove that no attempt was applied, because a node refuses every identical request
 in the same way. This does not hold if a proxy sent the refusal.
 """
-
-
-class _ScanPage(Protocol):
-    @property
-    def index(self) -> int: ...
-
-
-P = TypeVar("P", bound=_ScanPage)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +58,18 @@ class Backoff:
 
 
 @dataclass(slots=True)
+class Sharing:
+    """The state of a request that several calls share; see `sharing.py`."""
+
+    calls: int
+    """Number of calls that the node is to count."""
+    is_withdrawn: Callable[[], bool] = bool
+    """A function that returns whether one of the writes has been cancelled."""
+    is_in_transit: bool = False
+    """True once the current attempt has begun to send."""
+
+
+@dataclass(slots=True)
 class Attempts:
     """The retry state of one call. `deadline` is in seconds of the monotonic clock."""
 
@@ -75,7 +81,6 @@ class Attempts:
     """Id of the only cluster that may apply the call, because it issued the call's producer id or
     lease; None if any cluster may.
     """
-    preference: Preference | None = None
     abandoned: int = 0
     """Number of consecutive attempts that were given up early at a load balancer."""
     missing_uploads: int = 0
@@ -86,23 +91,19 @@ class Attempts:
     """True for a subscription's read, whose retries may wait for their turn in an outage."""
     slow_transfer: Progress | None = None
     """The transfer that was still in progress at the deadline."""
+    partitions: int = 1
+    """Number of partitions that the last response showed, if it covered only the first."""
+    sharing: Sharing | None = None
+
+    def before_sending(self) -> None:
+        """Raise Withdrawn if a shared request has a cancelled write that no node can apply yet."""
+        if (sharing := self.sharing) is not None:
+            if not (sharing.is_in_transit or self.unanswered) and sharing.is_withdrawn():
+                raise Withdrawn
+            sharing.is_in_transit = True
 
     def remaining_s(self, now: float) -> float:
         return max(0.0, self.deadline - now)
-
-    def checking_index(self, decode: Callable[[Any], P]) -> Callable[[Any], P]:
-        """Wrap `decode`, so that the index at which a scan began decides whether it is stale.
-
-        The response's header is from the end of the scan, when the node may have caught up.
-        """
-
-        def decode_and_check(body: Any) -> P:
-            page = decode(body)
-            if self.preference is not None and page.index < self.preference.index:
-                self.preference.is_missed = True
-            return page
-
-        return decode_and_check
 
 
 class Retries:
@@ -129,6 +130,8 @@ class Retries:
     def record_failure(self, node: str, failure: CuteError) -> None:
         self.tried.add(node)
         self.errors_by_node[node] = failure.detail
+        if self.attempts.sharing is not None and isinstance(failure, Throttled):
+            self.attempts.sharing.calls = 1  # the quota may never have room for all at once
         if _is_barred_by_proxy(failure):
             self._proxy_refusals[node] = failure
         elif isinstance(failure, ClusterUnreachable):
@@ -148,6 +151,9 @@ class Retries:
             return True
         if isinstance(failure, OutcomeUnknown) and call.writes and not call.repeatable:
             return True
+        if isinstance(failure, Throttled) and self.attempts.sharing is not None:
+            # Alone, some of the calls may be admitted. But writes must not be applied twice.
+            return not (call.writes and self.attempts.unanswered)
         return not is_retryable(failure)
 
     def proxy_refusal(self, configured_urls: Collection[str]) -> CuteError | None:
@@ -273,8 +279,11 @@ def deadline_error(
     if errors_by_node and isinstance(failure, ClusterUnreachable | OutcomeUnknown):
         reasons = join_reasons(errors_by_node.values())
         if is_linearizable and attempts.unanswered:
-            reasons += "; a linearizable read waits for a leader, so the cluster may have none"
+            reasons += f"; the cluster may have no leader; {LOCAL_ADVICE}"
         return ClusterUnreachable(
             f"no node responded in time: {reasons}", facts={"tried": [*errors_by_node]}
         )
+    is_unconfirmed = is_linearizable and isinstance(failure, NoLeader | NotCaughtUp)
+    if is_unconfirmed and LOCAL_ADVICE not in failure.detail:  # nodes of 0.16.0 omit it
+        failure.args = (f"{failure}; {LOCAL_ADVICE}",)
     return failure

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from ..errors import ClientUnusable, CuteError, NoLeader, NotCaughtUp, NotReady
 from ..loggers import get_logger
@@ -35,8 +35,6 @@ SEARCH_S = 2 * FAR_S
 WARNING_S = 10.0
 """Wait for the learner after which a subscription logs the cause."""
 _CHECK_S = 0.1
-
-T = TypeVar("T")
 
 
 class SiteWatch:
@@ -67,7 +65,7 @@ class SiteWatch:
         self._voter_url: str | None = None
         """The voter through which the leader was last reached."""
 
-    async def send(self, index: int, request: Callable[[str | None], Awaitable[T]]) -> T:
+    async def send[T](self, index: int, request: Callable[[str | None], Awaitable[T]]) -> T:
         """Return `request(learner_url)`, once that learner is about to have the Raft `index`.
 
         If the choice changes meanwhile, the request is cancelled and repeated.

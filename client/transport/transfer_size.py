@@ -6,11 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Final
 
 from ..errors import ClusterUnreachable, CuteError
-
-T = TypeVar("T")
 
 BYTES_MIN: Final = 16 * 1024
 AIMED_SHARE: Final = 1 / 3
@@ -57,7 +55,7 @@ class TransferSize:
     def _shrink(self, bytes_per_timeout: float) -> None:
         self.bytes = min(self.bytes, max(BYTES_MIN, int(bytes_per_timeout * AIMED_SHARE)))
 
-    async def fetch(self, read: Callable[[int], Awaitable[T]]) -> T:
+    async def fetch[T](self, read: Callable[[int], Awaitable[T]]) -> T:
         """Return `read(size)`; after a timeout on a slow link, try a smaller size.
 
         Raises ClusterUnreachable if the response gets no smaller, since batches are not split.

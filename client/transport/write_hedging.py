@@ -223,7 +223,7 @@ class HedgedWrite:
                 self._attempts.rounds = 0  # the silence was its backoff
                 raise NoResponse(f"no response for {monotonic() - self._due_at:.1f} s") from None
             return self._accept_copy(self._winner)
-        except (NotSent, NoResponse):
+        except NotSent, NoResponse:
             if response := self._winner or self._duplicate:
                 return self._accept_copy(response)
             self._pacing.record_silence(len(self._copies) + self._attempts.abandoned)
@@ -341,7 +341,7 @@ class HedgedWrite:
     async def _send_copy(self) -> None:
         try:
             response = await self._send(reuses_connection=False)
-        except (NotSent, ClientUnusable):
+        except NotSent, ClientUnusable:
             self._refusals += 1
             return
         except NoResponse:

@@ -12,7 +12,7 @@ from os import getpid
 from time import monotonic
 from traceback import format_exception
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from ...common.dead_letters import ERROR_CHARS_MAX
 from ..blocking.guarded_exit import guarded_exit
@@ -24,8 +24,6 @@ from .backoff import checked_pause
 from .exchange import Report
 from .nesting import JobStack, current_stack
 from .shutdown import is_cancellation, is_from_stop_signal
-
-T = TypeVar("T")
 
 _log = get_logger(__name__)
 
@@ -58,6 +56,7 @@ class Job:
         "_has_ended",
         "_is_first_rerun",
         "_is_last_attempt",
+        "_partition",
         "_pid",
         "_stack",
         "_stream",
@@ -82,12 +81,14 @@ class Job:
         end: Callable[[Job, Report], None],
         *,
         stream: str = "",
+        partition: str = "",
         cancelled: Callable[[Job, BaseException], None] | None = None,
         backoff: Callable[[int], float] | None = None,
         has_dead_letters: bool = False,
     ) -> None:
         """`end` is called with the job's outcome, on any thread; after a cancellation, `cancelled`
-        is called instead, and decides the outcome. `stream` is for log messages.
+        is called instead, and decides the outcome. `stream` is for log messages, and `partition`
+        for requests: it has `@0` also on a plain stream.
         """
         self.record = record
         self.attempt = attempt
@@ -115,6 +116,7 @@ class Job:
         self._taker: asyncio.Task[Any] | None = None
         """The task whose loop took the job."""
         self._stream = stream
+        self._partition = partition
         self._backoff = backoff
         self._has_dead_letters = has_dead_letters
         self._chosen: Report | None = None
@@ -127,7 +129,7 @@ class Job:
         """The stack of the thread or task that is inside this job's block."""
 
     @overload
-    def json(self, kind: type[T]) -> T: ...
+    def json[T](self, kind: type[T]) -> T: ...
     @overload
     def json(self, kind: object = ...) -> Any: ...
     def json(self, kind: Any = Any) -> Any:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from ...common.moments import due_header, due_ms
 from ...common.transactions import WINDOW_MS
 from ..api.groups import transaction_call
+from ..partitions import stored_name
 from ..protocol import wire
 from ..record import Record
 from ..transport.call import Call
@@ -28,12 +29,12 @@ def is_remembered(record: Record) -> bool:
     return _due_for_s(record) < WINDOW_MS / 1000
 
 
-def build_claim(group: str, stream: str, record: Record) -> Call:
+def build_claim(group: str, partition: str, record: Record) -> Call:
     """Return the transaction that records a job's rerun; after the first it is a duplicate."""
     # The timestamp tells the job from one at the same offset of a recreated stream.
-    identity = f"{group}\n{stream}\n{record.offset}\n{record.timestamp}"
+    identity = f"{group}\n{stored_name(partition)}\n{record.offset}\n{record.timestamp}"
     key = f"rerun-{hashlib.sha256(identity.encode()).hexdigest()[:32]}"
-    no_jobs = {"group": group, "stream": stream, "lease": 0, "offsets": []}
+    no_jobs = {"group": group, "stream": partition, "lease": 0, "offsets": []}
     return transaction_call(key, wire.pack_transaction([], [], [no_jobs]))
 
 

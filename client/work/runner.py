@@ -96,6 +96,8 @@ class Runner:
         self._errors: list[BaseException] = []
         self._is_over = False
         """True once no further call of the handler may begin."""
+        self.stop_signal: int | None = None
+        """Number of the first stop signal, if one has arrived."""
 
     # ---- the calling thread
 
@@ -117,6 +119,7 @@ class Runner:
         # Not for SIGTERM, which arrives twice if a wrapper forwards the signal of its group.
         if number == signal.SIGINT and self._jobs.is_stopped:
             self._grace_s = 0
+        self.stop_signal = self.stop_signal or number
         self._jobs.stop()
 
     def _start_threads(self) -> None:

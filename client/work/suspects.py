@@ -276,7 +276,7 @@ class SuspectQueue:
 
 
 def _place(job: Job) -> tuple[str, int | None]:
-    return job._stream, job.record.offset
+    return job._partition, job.record.offset
 
 
 def _is_running(job: Job) -> bool:

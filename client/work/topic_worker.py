@@ -5,6 +5,9 @@ partition that may have jobs is *due*. When the loops need jobs, a *round* asks 
 that were served least recently, without waiting. An empty response ends that state, until the
 partition shows jobs again: the first one by a long poll, and the others in the listing of positions
 (`client/api/topic.py`). So a worker has one open poll, however many partitions there are.
+
+Unless the program says `partition="all"`, a plain stream gets the requests of a `Worker`, until one
+of them shows more partitions.
 """
 
 from __future__ import annotations
@@ -24,10 +27,9 @@ from msgspec.structs import replace
 from ..api.jobs import JobCalls
 from ..api.topic import REFRESH_S, Topic
 from ..concurrency import REQUESTS_MAX, for_each, run_together
-from ..errors import CuteError, Throttled
+from ..errors import CuteError, PartitionRequired, Throttled
 from ..loggers import WarningLimit
 from ..models.groups import GroupPosition, TxAppend, TxReceipt
-from ..partitions import no_partition_warning
 from ..record_memory import emptied_on_failure
 from ..transport.retry import Backoff
 from .exchange import Exchange, Report
@@ -53,7 +55,7 @@ class TopicWorker(Worker):
         **options: Any,
     ) -> None:
         """`options` are those of `Worker`."""
-        super().__init__(log, new_exchange(topic.name), topic.group, topic.name, **options)
+        super().__init__(log, new_exchange(topic.first), topic.group, topic.name, **options)
         self._topic = topic
         self._new_exchange = new_exchange
         self._retry_warnings = WarningLimit()
@@ -70,30 +72,26 @@ class TopicWorker(Worker):
         self._needs_long_poll = asyncio.Event()
         """Set until the long poll of the first partition has ended."""
 
-    async def __aexit__(self, *error: Any) -> None:
-        with no_partition_warning():
-            await super().__aexit__(*error)
-
-    async def _run(self) -> None:
-        with no_partition_warning():
-            await super()._run()
-
     async def transact(
         self, job: Job, appends: Sequence[TxAppend], *, timeout: float | None = None
     ) -> TxReceipt:
         receipt = await super().transact(job, appends, timeout=timeout)
         if job.record.key is not None:
-            self._mark_due(job._stream)  # the next job of its key is free now
-        return receipt
+            self._mark_due(job._partition)  # the next job of its key is free now
+        return self._topic.with_plain_name(receipt)
 
     def _take_ready(self) -> Job | None:
         # Beforehand: a signal handler that raised afterwards would lose the job.
-        with suppress(IndexError):
-            self._served_at[self._ready[0]._stream] = monotonic()
+        if not self._topic.is_plain:
+            with suppress(IndexError):
+                self._served_at[self._ready[0]._partition] = monotonic()
         return super()._take_ready()
 
+    def _name_of(self, partition: str) -> str:
+        return self._topic.name_of(partition)
+
     def _warn_of_retry(self, failure: CuteError) -> None:
-        if self._retry_warnings.take():
+        if self._topic.is_plain or self._retry_warnings.take():
             super()._warn_of_retry(failure)
 
     # ---- finding the partitions that have jobs
@@ -103,7 +101,10 @@ class TopicWorker(Worker):
             try:
                 await self._topic.refresh()
                 added = [name for name in self._topic.partitions if name not in self._served_at]
-                await for_each(added, self._join)
+                # The first comes last: with an offset only there, the group would be refused.
+                await for_each([name for name in added if name != self._partition], self._join)
+                if self._partition in added:
+                    await self._join(self._partition)
                 if len(self._listed) < len(self._topic.partitions):
                     self._find_due(await self._topic.positions())
             except CuteError as failure:
@@ -166,18 +167,18 @@ class TopicWorker(Worker):
         self._wanted.set()
 
     def _mark_due(self, partition: str) -> None:
-        is_polled = partition == self._stream and self._needs_long_poll.is_set()
+        is_polled = partition == self._partition and self._needs_long_poll.is_set()
         if partition in self._served_at and not is_polled:
             self._due[partition] = None
             self._wanted.set()
 
     def _watch_idle_partitions(self) -> None:
         """Ask for a long poll and a listing, as far as their partitions are not due anyway."""
-        if self._stream not in self._listed:
+        if self._partition not in self._listed:
             return
-        if self._stream not in self._due:
+        if self._partition in self._served_at and self._partition not in self._due:
             self._needs_long_poll.set()
-        others_due = len(self._due) - (self._stream in self._due)
+        others_due = len(self._due) - (self._partition in self._due)
         has_idle_others = others_due < len(self._served_at) - 1
         # A busy worker lists too, or a backlog in one partition would hold up the others.
         if has_idle_others and (self._fetching or monotonic() >= self._listed_at + REFRESH_S):
@@ -185,7 +186,26 @@ class TopicWorker(Worker):
 
     # ---- taking jobs
 
+    async def _check_name(self) -> None:
+        """Find out whether a bare name is a topic's, before a request creates a position."""
+        backoff, failures = Backoff(), 0
+        while True:
+            try:
+                # A node that is cut off may not know the stream.
+                await self._topic.refresh(consistency="linearizable")
+                return await self._topic.check_offsets()
+            except CuteError as failure:
+                await self._wait_or_raise(failure, backoff.pause_s(failures))
+                failures += 1
+
     async def _fetch_jobs(self) -> None:
+        if self._topic.is_implied:
+            await self._check_name()
+        try:
+            await self._fetch_jobs_while(lambda: self._topic.is_plain)
+        except PartitionRequired as refusal:
+            self._topic.note_refusal(refusal)
+            self._has_reports.set()  # the refused poll may have had outcomes
         await run_together(
             [
                 self._refresh_periodically(),
@@ -215,14 +235,14 @@ class TopicWorker(Worker):
 
     async def _send_round(self, count: int, responses: dict[str, Polled]) -> None:
         """Ask the next due partitions for about `count` jobs in all; collect their `responses`."""
-        prefetched = {job._stream for job in [*self._ready]}
+        prefetched = {job._partition for job in [*self._ready]}
         names = nsmallest(
             min(count, REQUESTS_MAX),
             self._due,
             key=lambda name: (name in prefetched, self._served_at[name]),
         )
         share = ceil(count / len(names))
-        first_served_at = self._served_at.get(self._stream)  # it may not be joined yet
+        first_served_at = self._served_at.get(self._partition)  # it may not be joined yet
 
         async def poll(name: str) -> None:
             del self._due[name]
@@ -236,7 +256,7 @@ class TopicWorker(Worker):
         except CuteError:
             await self._accept_round(names, responses)
             raise
-        has_other_job = bool(self._ready) or self._served_at.get(self._stream) != first_served_at
+        has_other_job = bool(self._ready) or self._served_at.get(self._partition) != first_served_at
         if has_other_job and self._ahead == 1 and not self._free_slots():
             for polled in responses.values():  # the long poll was quicker
                 self._give_back(polled.jobs)
@@ -266,12 +286,12 @@ class TopicWorker(Worker):
                 failures += 1
             self._needs_long_poll.clear()
             if has_jobs:
-                self._mark_due(self._stream)
+                self._mark_due(self._partition)
             self._wanted.set()
 
     async def _send_long_poll(self) -> bool:
         """Wait for a job of the first partition; return whether there was one."""
-        polled = await self._poll(self._stream, 1)
+        polled = await self._poll(self._partition, 1)
         if self._free_slots():
             await self._accept(polled)
         else:  # the loops have got jobs of other partitions meanwhile
@@ -279,20 +299,25 @@ class TopicWorker(Worker):
         return bool(polled.jobs)
 
     async def _accept(self, polled: Polled) -> None:
-        _name_partitions(polled.jobs)
-        # No job may overtake another partition's suspects, or run beside a last attempt.
-        polled.must_queue |= self._suspects.is_active
+        if not self._topic.is_plain:
+            _name_partitions(polled.jobs)
+            # No job may overtake another partition's suspects, or run beside a last attempt.
+            polled.must_queue |= self._suspects.is_active
         with emptied_on_failure(polled.jobs):
             await super()._accept(polled)
 
     def _is_prefetch(self, take: int) -> bool:
-        return True  # a job of another partition may arrive first
+        # A job of another partition may arrive first.
+        return not self._topic.is_plain or super()._is_prefetch(take)
 
     # ---- reports
 
     async def _send_reports(self, kept: Sequence[Job] = (), timeout_s: float = 0.0) -> None:
+        if self._topic.is_plain:
+            await super()._send_reports(kept, timeout_s)
+            return
         renewed = _by_partition(kept)
-        ended = dict.fromkeys(job._stream for job, _ in [*self._ended])
+        ended = dict.fromkeys(job._partition for job, _ in [*self._ended])
         abandoned = [name for name, polls in self._abandoned.items() if polls]
 
         async def send(name: str) -> None:
@@ -304,12 +329,16 @@ class TopicWorker(Worker):
         with emptied_on_failure(renewed):
             await for_each(dict.fromkeys([*renewed, *ended, *abandoned]), send)
 
-    def _drain_ended(self, stream: str) -> list[tuple[Job, Report]]:
-        ended = super()._drain_ended(stream)
-        self._ended.extendleft(reversed([end for end in ended if end[0]._stream != stream]))
-        return [end for end in ended if end[0]._stream == stream]
+    def _drain_ended(self, partition: str) -> list[tuple[Job, Report]]:
+        ended = super()._drain_ended(partition)
+        if self._topic.is_plain:
+            return ended
+        self._ended.extendleft(reversed([end for end in ended if end[0]._partition != partition]))
+        return [end for end in ended if end[0]._partition == partition]
 
     async def _report_started(self, jobs: list[Job]) -> list[Job]:
+        if self._topic.is_plain:
+            return await super()._report_started(jobs)
         self._starting.update(jobs)
         # A crash must not be blamed on a job of another partition that has ended.
         while not await self._send_pending():
@@ -320,6 +349,11 @@ class TopicWorker(Worker):
         return started
 
     async def _fetch_positions(self) -> list[GroupPosition | None]:
+        if self._topic.is_plain:
+            try:
+                return [await self._log._fetch_position(self._group, self._stream, "linearizable")]
+            except PartitionRequired:  # the next request for jobs finds the partitions
+                return [None]
         positions = await self._topic.positions("linearizable")
         await self._topic.refresh()
         self._find_due(positions)
@@ -347,5 +381,5 @@ def _name_partitions(jobs: list[Job]) -> None:
 def _by_partition(jobs: Sequence[Job]) -> dict[str, list[Job]]:
     found = defaultdict(list)
     for job in jobs:
-        found[job._stream].append(job)
+        found[job._partition].append(job)
     return found

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from ...client.errors import BeyondHighWatermark, LeaseLost, UnknownGroup
 from ...client.internal import most_lagging_groups, require_latest_state
-from ...client.partitions import silence_partition_warning
+from ...client.partitions import first_partition, stored_name
 from ...common.patterns import Patterns
 from ...common.units import count_text
 from ...replication.model.partitions import base_stream_name
@@ -86,10 +86,12 @@ class MovePlan:
     moves: list[Move]
     obstacles: list[str]
     """Descriptions of the running consumers that would prevent or undo a move."""
-    uncovered: list[str] = field(default_factory=list)
-    """The streams in which the group is moved in only some of the partitions."""
     unmoved_patterns: list[str] = field(default_factory=list)
     """The group's positions on patterns that cover a moved stream, but stay."""
+    uncovered: list[str] = field(default_factory=list)
+    """The topics in which a move of all positions leaves partitions without one."""
+    metadata: str = ""
+    """The metadata of the commits."""
 
     def check(self) -> None:
         """Raise LeaseLost if a consumer is running."""
@@ -99,12 +101,11 @@ class MovePlan:
 
 @dataclass(frozen=True, slots=True)
 class CommitCheck:
-    """The state before a single commit; see `MovePlan` and `kafka_conflict`."""
+    """The state before a single commit; see `MovePlan`."""
 
     origin: Origin | None
     """None if the group starts in a stream at a given offset, which needs no warning."""
     is_new: bool
-    kafka_conflict: str | None
     unmoved_patterns: list[str]
 
     def moves_to(self, offset: int) -> list[Move]:
@@ -133,15 +134,24 @@ async def plan_move_to_time(
         names = [stream]
     else:
         names = await partition_names(client, stream)
-    silence_partition_warning(*names)
     offsets = await map_concurrently(lambda name: offset_at(client, name, timestamp), names)
-    return await plan_move(client, group, dict(zip(names, offsets, strict=True)))
+    plan = await plan_move(client, group, dict(zip(names, offsets, strict=True)))
+    if stream is not None:
+        return plan
+    return replace(plan, uncovered=await _partly_covered(client, [m.stream for m in plan.moves]))
+
+
+async def _partly_covered(client: AsyncClient, names: Collection[str]) -> list[str]:
+    """Return the topics of which `names` has some partitions, but not all."""
+    topics = sorted({base_stream_name(name) for name in names if "@" in name} - {""})
+    partitions = await map_concurrently(lambda topic: partition_names(client, topic), topics)
+    return [topic for topic, own in zip(topics, partitions, strict=True) if {*own} - {*names}]
 
 
 async def offset_at(client: AsyncClient, stream: str, timestamp: int) -> int:
     """Return the offset, or on a pattern the Raft index, that makes a group resume at a time."""
     if not is_global_order(stream):
-        return await client.offset_at(stream, timestamp)
+        return await client.offset_at(first_partition(stream), timestamp)
     if not timestamp:
         return 0
     page = await client.read_log_page(
@@ -153,8 +163,8 @@ async def offset_at(client: AsyncClient, stream: str, timestamp: int) -> int:
 async def plan_move(client: AsyncClient, group: str, offsets: dict[str, int]) -> MovePlan:
     """Plan a move to `offsets`, by stream. Raises UnknownStream, BeyondHighWatermark."""
     found = await _find_group(client, group)
-    positions = {each.stream: each for each in found.streams} if found else {}
-    uncovered = set[str]()
+    positions = _positions_of(found) if found else {}
+    stored = {*map(stored_name, offsets)}
 
     async def plan_one(name: str) -> Move:
         if is_global_order(name):
@@ -162,31 +172,34 @@ async def plan_move(client: AsyncClient, group: str, offsets: dict[str, int]) ->
             origin = await _pattern_origin(client, name, position.offset if position else None)
         else:
             info = await client.stream(name)
-            origin = _partition_origin(name, info, positions)
+            origin = _partition_origin(next(iter(info.partitions), name), info, positions)
             if offsets[name] > origin.end:
                 raise BeyondHighWatermark(f"offset {offsets[name]} of {name} does not exist yet")
-            if not offsets.keys() >= {*info.partitions}:
-                uncovered.add(base_stream_name(name))
         return origin.move_to(offsets[name])
 
     moves = await map_concurrently(plan_one, offsets)
-    moved = [position for name, position in positions.items() if name in offsets]
-    obstacles = [*filter(None, map(_holder_text, moved))]
+    moved = [position for name, position in positions.items() if name in stored]
+    obstacles = [*filter(None, map(holder_text, moved))]
     if found and found.members and (members := await kafka_conflict(client, group, offsets)):
         obstacles.append(members)
     unmoved = _unmoved_patterns(positions, offsets)
-    return MovePlan(group, found is None, moves, obstacles, sorted(uncovered), unmoved)
+    return MovePlan(group, found is None, moves, obstacles, unmoved)
+
+
+def _positions_of(group: GroupInfo) -> dict[str, GroupPosition]:
+    """Return a group's positions by their stored names."""
+    return {stored_name(each.stream): each for each in group.streams}
 
 
 def _partition_origin(name: str, info: StreamInfo, positions: dict[str, GroupPosition]) -> Origin:
-    position = positions.get(name)
+    position = positions.get(stored_name(name))
     old = position.offset if position else None
     first_unread = max(old or 0, info.log_start_offset)
     return Origin(name, info, old, position, first_unread, info.high_watermark)
 
 
 async def _pattern_origin(client: AsyncClient, name: str, old: int | None) -> Origin:
-    end = await _last_index(client, name[1:])
+    end = await last_index(client, name[1:])
     first_unread = old or 0
     if first_unread < end:  # the entries before the next record are those of other streams
         page = await advisory(client.read_log_page(name[1:], first_unread, limit=1))
@@ -208,7 +221,10 @@ async def apply_move(client: AsyncClient, plan: MovePlan) -> Outcome:
 
     async def commit(name: str) -> None:
         move = moves[name]
-        await client.commit_offset(plan.group, name, move.offset, stream_id=move.stream_id)
+        partition = first_partition(name)
+        await client.commit_offset(
+            plan.group, partition, move.offset, stream_id=move.stream_id, metadata=plan.metadata
+        )
 
     return await apply_each(commit, moves)
 
@@ -221,22 +237,21 @@ async def check_commit(
     It does not fetch all of the group's positions, which could use up the token's byte quota.
     """
     await require_latest_state(client)
-    positions, conflict, origin = {}, None, None
+    positions, origin = {}, None
     if is_global_order(stream):
         old = await client.committed_offset(group, stream)
         if old is not None or is_to_time:
             origin = await _pattern_origin(client, stream, old)
     else:
-        for found in await client.groups(group, stream=stream):
-            positions = {each.stream: each for each in found.streams}
-            conflict = _members_text(found, base_stream_name(stream))
-        if stream in positions:
-            info = await _bounds_and_settings(client, positions[stream])
+        for found in await client.groups(group, stream=first_partition(stream)):
+            positions = _positions_of(found)
+        if position := positions.get(stored_name(stream)):
+            info = await _bounds_and_settings(client, position)
             origin = _partition_origin(stream, info, positions)
         elif is_to_time:
             origin = _partition_origin(stream, await client.stream(stream), positions)
     is_new = not positions and not await most_lagging_groups(client, 1, group=group)
-    return CommitCheck(origin, is_new, conflict, _unmoved_patterns(positions, [stream]))
+    return CommitCheck(origin, is_new, _unmoved_patterns(positions, [stream]))
 
 
 async def _bounds_and_settings(client: AsyncClient, position: GroupPosition) -> StreamInfo:
@@ -244,7 +259,7 @@ async def _bounds_and_settings(client: AsyncClient, position: GroupPosition) -> 
 
     The description of a first partition names all others, which could use up the byte quota.
     """
-    name = position.stream
+    name = stored_name(position.stream)
     if "@" in name or not (second := await client.streams(f"{name}@1")):
         return await client.stream(name)
     start, end = position.log_start_offset, position.high_watermark
@@ -254,11 +269,11 @@ async def _bounds_and_settings(client: AsyncClient, position: GroupPosition) -> 
 async def kafka_conflict(client: AsyncClient, group: str, streams: Iterable[str]) -> str | None:
     """Describe the group's Kafka members if it subscribes to, or has offsets in, one of `streams`.
 
-    Nodes accept a commit beside them, but they keep their positions in memory.
+    A node refuses each commit beside them; this check keeps a move from being partial.
     """
     topics = {base_stream_name(name) for name in streams if not is_global_order(name)}
     for topic in sorted(topics):
-        if found := await client.groups(group, stream=topic):
+        if found := await client.groups(group, stream=first_partition(topic)):
             return _members_text(found[0], topic)
     return None
 
@@ -276,10 +291,11 @@ def _members_text(group: GroupInfo, topic: str) -> str | None:
 
 def has_consumers(group: GroupInfo) -> bool:
     """Return whether a group has a Kafka member, a lease, or a job that a worker holds."""
-    return bool(group.members) or any(map(_holder_text, group.streams))
+    return bool(group.members) or any(map(holder_text, group.streams))
 
 
-def _holder_text(position: GroupPosition) -> str | None:
+def holder_text(position: GroupPosition) -> str | None:
+    """Describe the consumer or workers that hold a position, if any."""
     if position.lease is not None and position.lease.expires_in_ms:
         return f"the lease on {position.stream} is held by {position.lease.member!r}"
     if position.jobs is not None and position.jobs.taken:
@@ -294,6 +310,7 @@ async def _find_group(client: AsyncClient, group: str) -> GroupInfo | None:
         return None
 
 
-async def _last_index(client: AsyncClient, pattern: str) -> int:
+async def last_index(client: AsyncClient, pattern: str) -> int:
+    """Return the Raft index of the newest record in the matching streams; 0 if there is none."""
     page = await client.read_log_page(pattern, order="desc", limit=1)
     return page.records[0].index if page.records else 0

@@ -1,16 +1,16 @@
-"""The partitions to which records go by their keys."""
+"""The partitions to which commands send records by their keys."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from math import inf
+from time import monotonic
 from typing import TYPE_CHECKING, TypeAlias
 
-from ...client.errors import UnknownStream
-from ...client.internal import require_latest_state
-from ...client.partitions import Partitioner, partition_of, silence_partition_warning
+from ...client.errors import Refused, UnknownStream
+from ...client.internal import caller_of, key_route, require_latest_state
 from ...client.record import Record
-from .selection import partition_names
+from ...client.transport.routes import REFRESH_S, Route
+from ...common.partitioners import DEFAULT_PARTITIONER, Partitioner
 
 if TYPE_CHECKING:
     from ...client.api.streams import StreamCalls
@@ -18,40 +18,75 @@ if TYPE_CHECKING:
 Records: TypeAlias = list[Record | bytes | str]
 
 
-@dataclass(frozen=True, slots=True)
+def single_route(name: str) -> Route:
+    """Return the route that sends every record to `name`."""
+    return Route(DEFAULT_PARTITIONER, [name])
+
+
+def split_records(route: Route, records: Records) -> dict[str, Records]:
+    """Return the records by partition, in their order."""
+    if len(route.partitions) == 1:
+        return {route.partitions[0]: records} if records else {}
+    keys = [record.key if isinstance(record, Record) else None for record in records]
+    return {name: [records[at] for at in own] for name, own in route.split(keys).items()}
+
+
+def require_whole_stream(stream: str) -> None:
+    if "@" in stream:
+        raise ValueError(f"expected a whole stream, got the partition {stream}")
+
+
 class KeyRouter:
-    """The partitions that may get records, and the hash that chooses among them."""
+    """The current route of one command's records.
 
-    partitions: Sequence[str]
-    partitioner: Partitioner = "murmur2"
-
-    def partition_for(self, key: bytes | None) -> str:
-        """Return the partition that `Client.partition` picks; the first if there is no key."""
-        number = 0 if key is None else partition_of(key, len(self.partitions), self.partitioner)
-        return self.partitions[number]
-
-    def split(self, records: Records) -> dict[str, Records]:
-        """Return the records by partition, in their order."""
-        if len(self.partitions) == 1 and records:
-            return {self.partitions[0]: records}
-        split: dict[str, Records] = {}
-        for record in records:
-            key = record.key if isinstance(record, Record) else None
-            split.setdefault(self.partition_for(key), []).append(record)
-        return split
-
-
-async def router_for(
-    client: StreamCalls, stream: str, key: bytes | None, partitioner: Partitioner
-) -> KeyRouter:
-    """Return the router over a stream's partitions; with `key`, over only that key's partition.
-
-    A missing stream has one, which the append creates or reports.
+    A producer would route them too, but its futures do not name the partitions.
     """
-    await require_latest_state(client)
-    try:
-        router = KeyRouter(await partition_names(client, stream), partitioner)
-    except UnknownStream:
-        return KeyRouter([stream])
-    silence_partition_warning(stream)
-    return router if key is None else KeyRouter([router.partition_for(key)])
+
+    def __init__(
+        self,
+        client: StreamCalls,
+        stream: str,
+        *,
+        has_keys: bool,
+        is_by_key: bool = False,
+        partitioner: Partitioner | None = None,
+    ) -> None:
+        """With `is_by_key`, route keys even while the cluster's own appends do not yet."""
+        if is_by_key:
+            require_whole_stream(stream)
+        self._client = client
+        self._stream = stream
+        self._has_keys = has_keys
+        self.is_by_key = is_by_key
+        self._partitioner = partitioner
+        self._route = single_route(stream)
+        self._expires_at = inf if "@" in stream else -inf
+
+    async def route(self) -> Route:
+        """Return the route; it follows added partitions within a few seconds, at once if compacted.
+
+        A missing stream has one partition, which the append creates or reports. Raises
+        PartitionRequired if the topic's keys do not fit its partitioner.
+        """
+        if self._route.is_compacted or monotonic() >= self._expires_at:
+            try:
+                self._route = await self._look_up()
+            except UnknownStream:
+                self._route = single_route(self._stream)
+            self._expires_at = monotonic() + REFRESH_S if self._has_keys else inf
+        return self._route
+
+    async def _look_up(self) -> Route:
+        client, stream = self._client, self._stream
+        if self.is_by_key:
+            await require_latest_state(client)
+            return await key_route(client, stream, self._partitioner)
+        try:
+            partitions = (await client.stream(stream)).partitions
+        except Refused as refusal:
+            if refusal.retryable:
+                raise
+            partitions = ()  # the append reports it, or is routed by the client
+        if partitions and self._has_keys and caller_of(client).session.has_topics:
+            return await key_route(client, stream)
+        return single_route(next(iter(partitions), stream))

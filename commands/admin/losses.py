@@ -19,8 +19,9 @@ from ...client.internal import (
     indexes_by_stream,
     most_lagging_groups,
 )
+from ...client.partitions import first_partition, stored_name
 from ...common.patterns import Patterns
-from ...replication.model.partitions import base_stream_name, split_partition
+from ...replication.model.partitions import base_stream_name
 from ...replication.model.patterns import is_global_order
 from .calls import Checks, map_concurrently
 from .state_streams import StateKind, is_compacted, state_kinds
@@ -36,7 +37,7 @@ BRIEF_POSITIONS: Final = 10
 BEYOND_BRIEF: Final = f"more than the {BRIEF_POSITIONS} positions with the largest lag"
 
 Readers: TypeAlias = "dict[str, dict[str, GroupPosition]]"
-"""The groups that read one stream, each with its positions by the name of partition or pattern."""
+"""The groups that read one stream, each with its positions by stored name or pattern."""
 
 
 class Removal(NamedTuple):
@@ -78,6 +79,8 @@ class Loss:
     """An upper bound on the unfinished jobs that each group of workers loses."""
     dead_letters: int = 0
     """An upper bound on the open dead letters among the records."""
+    letters_elsewhere: dict[str, int] = field(default_factory=dict)
+    """Number of open dead letters that were made of this stream's jobs, by their own stream."""
     state: StateKind | None = None
     """The kind of state that the records hold."""
     groups: list[str] | None = None
@@ -95,6 +98,12 @@ class _GroupLosses:
     unread: Counter[str] = field(default_factory=Counter)
     worst_case: Counter[str] = field(default_factory=Counter)
     open_jobs: Counter[str] = field(default_factory=Counter)
+
+
+@dataclass(slots=True)
+class _LetterLosses:
+    lost: int = 0
+    elsewhere: Counter[str] = field(default_factory=Counter)
 
 
 def removal_of_all(partition: StreamInfo) -> Removal:
@@ -118,7 +127,7 @@ async def find_readers(client: GroupCalls, topics: Collection[str]) -> dict[str,
         for group in await groups_in_streams(client, [*topics]):
             for position in group.streams:
                 if (topic := base_stream_name(position.stream)) in readers:
-                    readers[topic][group.name][position.stream] = position
+                    readers[topic][group.name][stored_name(position.stream)] = position
 
     async def add_patterns() -> None:
         for group in await groups_on_patterns(client):
@@ -127,7 +136,7 @@ async def find_readers(client: GroupCalls, topics: Collection[str]) -> dict[str,
                     readers[topic][group.name][position.stream] = position
 
     async def add_subscribers(topic: str) -> None:
-        for group in await client.groups(stream=topic):
+        for group in await client.groups(stream=first_partition(topic)):
             readers[topic].setdefault(group.name, {})
 
     lookups: list[Callable[[], Awaitable[None]]] = [add_positions, add_patterns]
@@ -148,24 +157,25 @@ async def find_losses(
 ) -> dict[str, Loss]:
     """Return the loss of each stream. A lookup that fails is listed in `Loss.unchecked`.
 
-    With `is_deletion`, also list the groups of empty streams, which lose their positions.
+    With `is_deletion`, also list the groups and dead letters of empty streams.
     """
     by_topic: _ByTopic = {}
     for removal in removals:
         by_topic.setdefault(base_stream_name(removal.partition.name), []).append(removal)
     affected = {topic: own for topic, own in by_topic.items() if _count(own)}
-    with_groups = by_topic if is_deletion else affected
-    if with_groups:
+    concerned = by_topic if is_deletion else affected
+    if concerned:
         await checks.inspect_token(client)
-    group_lookup = _find_group_losses(client, with_groups, checks)
+    group_lookup = _find_group_losses(client, concerned, checks)
     group_losses, letters, states = await asyncio.gather(
         checks.run("for unread records and open jobs", group_lookup, is_output=True),
-        checks.run("for open dead letters", _count_letters(client, affected, checks)),
+        checks.run("for open dead letters", _count_letters(client, concerned, checks)),
         _find_states(client, affected, checks),
     )
 
     def loss_of(topic: str, own: list[Removal]) -> Loss:
         lost = (group_losses or {}).get(topic, _GroupLosses())
+        own_letters = (letters or {}).get(topic, _LetterLosses())
         at_risk = sorted(lost.worst_case - lost.unread)
         return Loss(
             records=_count(own),
@@ -176,7 +186,8 @@ async def find_losses(
             partitions=_names_if_partial([removal.partition for removal in own]),
             at_risk={group: lost.worst_case[group] for group in at_risk},
             open_jobs=dict(sorted((+lost.open_jobs).items())),
-            dead_letters=letters[topic] if letters else 0,
+            dead_letters=own_letters.lost,
+            letters_elsewhere=dict(sorted(own_letters.elsewhere.items())),
             state=states.get(topic),
             groups=None if group_losses is None else sorted(lost.groups),
             unchecked=checks.unchecked,
@@ -201,7 +212,7 @@ def _names_if_partial(partitions: list[StreamInfo]) -> list[str]:
     first = partitions[0]
     if "@" not in first.name and len(partitions) >= len(first.partitions):
         return []
-    return ["{}@{}".format(*split_partition(each.name)) for each in partitions]
+    return [first_partition(each.name) for each in partitions]
 
 
 async def _find_states(
@@ -214,27 +225,34 @@ async def _find_states(
     return state_kinds([removal.partition for removal in chain(*by_topic.values())], indexes)
 
 
-async def _count_letters(client: AsyncClient, by_topic: _ByTopic, checks: Checks) -> Counter[str]:
-    """Return an upper bound on the open dead letters that each stream loses."""
-    lost = Counter[str]()
+async def _count_letters(
+    client: AsyncClient, by_topic: _ByTopic, checks: Checks
+) -> dict[str, _LetterLosses]:
+    """Count the open dead letters that each stream loses at most, and those of its jobs."""
     if not by_topic:
-        return lost
+        return {}
     if checks.is_rationed:  # the counts cover all streams, and a letter can be large
         checks.omit("for open dead letters")
-        return lost
+        return {}
     counted = await count_open_letters(client)
     if not counted.is_complete:
         checks.unchecked.append("for all open dead letters: the node is still counting them")
-    open_letters = {each.stream: each.open for each in counted.streams}
+    open_letters = {stored_name(each.stream): each.open for each in counted.streams}
+    losses = {topic: _LetterLosses() for topic in by_topic}
+    partitions = {removal.partition.name for removal in chain(*by_topic.values())}
+    for letters in counted.streams:
+        for source in letters.sources:
+            if (origin := stored_name(source.origin)) in partitions:
+                losses[base_stream_name(origin)].elsewhere[letters.stream] += source.open
 
     async def add(removal: Removal) -> None:
         name = removal.partition.name
         count = min(open_letters.get(name, 0), removal.count_from())
         if count and await _may_reach_open_letter(client, removal):
-            lost[base_stream_name(name)] += count
+            losses[base_stream_name(name)].lost += count
 
     await map_concurrently(add, (each.worst_case for each in chain(*by_topic.values())))
-    return lost
+    return losses
 
 
 async def _may_reach_open_letter(client: AsyncClient, removal: Removal) -> bool:
@@ -243,7 +261,7 @@ async def _may_reach_open_letter(client: AsyncClient, removal: Removal) -> bool:
 
     if removal.before == removal.partition.high_watermark:
         return True
-    selection = Selection(removal.partition.name, until=removal.before)
+    selection = Selection(first_partition(removal.partition.name), until=removal.before)
     async with aclosing(dead_letter_pages(client, selection, limit=1)) as pages:
         page = await anext(pages, None)
     return page is not None and (bool(page.letters) or page.next_offset is not None)
@@ -285,10 +303,14 @@ async def _find_group_losses(
 
 
 async def _slowest_readers(client: GroupCalls, partition: str, checks: Checks) -> Readers:
-    groups = await most_lagging_groups(client, BRIEF_POSITIONS, partition=partition)
+    groups = await most_lagging_groups(
+        client, BRIEF_POSITIONS, partition=first_partition(partition)
+    )
     if sum(len(group.streams) for group in groups) == BRIEF_POSITIONS:
         checks.omit(BEYOND_BRIEF)
-    return {group.name: {each.stream: each for each in group.streams} for group in groups}
+    return {
+        group.name: {stored_name(each.stream): each for each in group.streams} for group in groups
+    }
 
 
 async def _first_unread(
@@ -304,18 +326,20 @@ async def _first_unread(
         first_unread = 0
     for pattern in patterns:
         if positions[pattern].lag and Patterns(pattern[1:]).match(name):
-            offset = await _offset_after(client, partition, positions[pattern].offset or 0)
+            offset = await offset_after(client, partition, positions[pattern].offset or 0)
             first_unread = min(first_unread, offset)
     return first_unread
 
 
-async def _offset_after(client: AsyncClient, partition: StreamInfo, index: int) -> int:
-    """Return the offset of the partition's first record after a Raft index."""
-    topic, number = split_partition(partition.name)
+async def offset_after(
+    client: AsyncClient, partition: StreamInfo, index: int, within: str | None = None
+) -> int:
+    """Return the offset of the partition's first record after a position in the global order."""
+    name = first_partition(partition.name)
     while True:
-        page = await client.read_log_page(f"{topic}@{number}", index, limit=1)
+        page = await client.read_log_page(name, index, within=within, limit=1)
         if page.records:
             return page.records[0].offset
         if not page.more or page.next <= index:
             return partition.high_watermark
-        index = page.next
+        index, within = page.next, None

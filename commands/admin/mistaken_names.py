@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from ...client.errors import UnknownStream
 from ...client.internal import count_open_letters
-from ...client.partitions import no_partition_warning
+from ...client.partitions import first_partition
 from .calls import advisory, map_concurrently
 
 if TYPE_CHECKING:
@@ -24,14 +24,13 @@ async def find_group(client: AsyncClient, name: str) -> GroupInfo | None:
 
 async def find_letter_streams(client: AsyncClient, group: str) -> list[str]:
     """Return the streams with open dead letters of `group`; none if the lookup fails or is slow."""
-    with no_partition_warning():
-        return await advisory(_letter_streams(client, group)) or []
+    return await advisory(_letter_streams(client, group)) or []
 
 
 async def _letter_streams(client: AsyncClient, group: str) -> list[str]:
     async def has_letter(stream: str) -> bool:
         with suppress(UnknownStream):
-            return bool(await client.dead_letters(stream, group=group, limit=1))
+            return bool(await client.dead_letters(first_partition(stream), group=group, limit=1))
         return False
 
     streams = [each.stream for each in (await count_open_letters(client)).streams[:STREAMS_MAX]]

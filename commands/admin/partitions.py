@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from dataclasses import dataclass, field, replace
-from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...client.arguments import checked_stream
 from ...client.errors import InvalidRequest
 from ...client.internal import indexes_by_stream
+from ...client.partitions import first_partition
 from ...common.patterns import Patterns
+from ...replication import levels
 from ...replication.model.partitions import base_stream_name, partition_name, why_not_fewer
 from ...replication.model.patterns import is_global_order
+from ...replication.state.settings import why_not_more_partitions
 from .calls import Checks, Effort
 from .losses import find_readers
+from .selection import public_name
 from .settings import Change, StreamPlan, plan_alterations
 from .state_streams import is_compacted
 
@@ -38,12 +42,18 @@ class Effects:
 
     added: list[str]
     """Names of the new partitions."""
+    old_count: int
+    """Number of partitions before the change."""
     is_compacted: bool
+    has_records: bool
+    is_upgrading: bool = False
+    """True below the feature level from which new partitions get groups, indexes and retries."""
     partial_groups: dict[str, list[str]] = field(default_factory=dict)
     """The partitions that each group reads, if it may not read the new ones."""
     kafka_groups: list[str] = field(default_factory=list)
-    """The groups with Kafka members, whose `auto.offset.reset` no node knows."""
+    """The groups with Kafka members, which notice new partitions late."""
     missing_indexes: list[MissingIndex] = field(default_factory=list)
+    """The indexes of old partitions that the new ones do not get."""
     unchecked: list[str] = field(default_factory=list)
     """The lookups that failed, so that more may be affected."""
 
@@ -79,26 +89,40 @@ async def plan_partitions(
         raise InvalidRequest(f"{name} cannot be altered: {plan.refusal}")
     if total == count:
         return PartitionPlan(plan, None)
+    if _has_records(plan) and (is_compacted(plan.partitions[0]) or _will_be_compacted(plan)):
+        raise InvalidRequest(why_not_more_partitions(name))
     added = [partition_name(name, number) for number in range(count, total)]
     effects = await _find_effects(client, plan, added)
     changes = [*plan.changes, Change("partitions", count, total)]
     return PartitionPlan(replace(plan, changes=changes), effects)
 
 
+def _has_records(plan: StreamPlan) -> bool:
+    return any(info.log_start_offset < info.high_watermark for info in plan.partitions)
+
+
+def _will_be_compacted(plan: StreamPlan) -> bool:
+    first = plan.partitions[0]
+    return is_compacted(replace(first, config={**first.config, **plan.new_values}))
+
+
 async def _find_effects(client: AsyncClient, plan: StreamPlan, added: list[str]) -> Effects:
     checks = Checks(Effort.PATIENT)
     await checks.inspect_token(client)
+    cluster = await checks.run("whether the cluster is being upgraded", client.cluster())
+    is_upgrading = cluster is not None and (cluster.feature_level or 0) < levels.ADDED_PARTITIONS
     group_lookup = _find_groups(client, plan.partitions, added)
-    index_lookup = _find_indexes(client, plan.partitions)
+    index_lookup = _find_missing_indexes(client, plan.partitions, is_upgrading=is_upgrading)
     groups, indexes = await asyncio.gather(
         checks.run("which groups read the stream", group_lookup, is_output=True),
         checks.run("which indexes the stream has", index_lookup, is_output=True),
     )
-    first = plan.partitions[0]
-    altered = replace(first, config={**first.config, **plan.new_values})
     return Effects(
         added,
-        is_compacted(altered),
+        len(plan.partitions),
+        is_compacted=_will_be_compacted(plan),
+        has_records=_has_records(plan),
+        is_upgrading=is_upgrading,
         partial_groups=groups.partial if groups else {},
         kafka_groups=groups.kafka if groups else [],
         missing_indexes=indexes or [],
@@ -106,10 +130,18 @@ async def _find_effects(client: AsyncClient, plan: StreamPlan, added: list[str])
     )
 
 
-async def _find_indexes(client: AsyncClient, partitions: list[StreamInfo]) -> list[MissingIndex]:
+async def _find_missing_indexes(
+    client: AsyncClient, partitions: list[StreamInfo], *, is_upgrading: bool
+) -> list[MissingIndex]:
     listed = await indexes_by_stream(client, [partitions[0].name])
-    indexes = chain.from_iterable(listed.get(each.name, ()) for each in partitions)
-    return sorted({MissingIndex(each.name, each.on, each.kind) for each in indexes})
+    counts = Counter(
+        MissingIndex(index.name, index.on, index.kind)
+        for partition in partitions
+        for index in listed.get(partition.name, ())
+    )
+    return sorted(
+        index for index, count in counts.items() if is_upgrading or count < len(partitions)
+    )
 
 
 async def _find_groups(
@@ -117,7 +149,9 @@ async def _find_groups(
 ) -> _Groups:
     topic = partitions[0].name
     readers = (await find_readers(client, [topic]))[topic]
-    with_members = {each.name for each in await client.groups(stream=topic) if each.members}
+    with_members = {
+        each.name for each in await client.groups(stream=first_partition(topic)) if each.members
+    }
     groups = _Groups({}, [])
     for group, positions in sorted(readers.items()):
         if group in with_members or not positions:  # only a Kafka group reads without a position
@@ -142,6 +176,6 @@ def _partly_read(
 
     if all(map(is_read, added)):
         return []
-    read = [each.name for each in partitions if is_read(each.name)]
+    read = [public_name(each) for each in partitions if is_read(each.name)]
     leaves_records = any(each.high_watermark and not is_read(each.name) for each in partitions)
     return read if patterns or leaves_records or len(read) == 1 else []

@@ -1,4 +1,4 @@
-"""The groups whose work a resend of dead letters repeats."""
+"""The groups whose work a resend of dead letters would repeat, for its dry run."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING, Final
 
 from ...client.api.dead_letters import PAGE_LETTERS, Selection
 from ...client.errors import UnknownStream
-from ...client.internal import dead_letter_pages
+from ...client.internal import commit_metadata, dead_letter_pages
+from ...client.partitions import first_partition, stored_name
 from ...client.protocol.wire import STREAM_NAME
+from ...common.history_groups import is_history_note
 from ...replication.model.partitions import base_stream_name
 from .calls import Checks, Effort, map_concurrently
 
 if TYPE_CHECKING:
-    from ...client import AsyncClient, DeadLetter
+    from ...client import AsyncClient, DeadLetter, GroupInfo
 
 ORIGINS_MAX: Final = 10_000
 _SUBJECT: Final = "which other groups get the records"
@@ -25,10 +27,7 @@ _SUBJECT: Final = "which other groups get the records"
 class OtherGroups:
     """The groups that get a resent record although it did not fail for them, by topic."""
 
-    certain: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
-    possible: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
-    """Groups that read the topic, but have no position in the record's partition."""
-    has_letters: bool = False
+    by_topic: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     unchecked: list[str] = field(default_factory=list)
     """The failed lookups, as in `Checks.unchecked`. If there are any, groups may be missing."""
 
@@ -48,9 +47,9 @@ async def find_other_groups(
     else:
         letters = _selected_letters(client, selection)
     async for letter in letters:
-        found.has_letters = True
-        if owners.setdefault(letter.origin, letter.group) != letter.group:
-            owners[letter.origin] = None
+        origin = stored_name(letter.origin)
+        if owners.setdefault(origin, letter.group) != letter.group:
+            owners[origin] = None
         if len(owners) > ORIGINS_MAX:
             reason = f"the letters come from more than {ORIGINS_MAX:,} streams"
             checks.unchecked.append(f"{_SUBJECT}: {reason}")
@@ -93,8 +92,14 @@ async def _letters_at(
 async def _add_readers(
     client: AsyncClient, origin: str, owner: str | None, found: OtherGroups
 ) -> None:
-    for group in await client.groups(stream=origin):
-        if group.name != owner:
-            has_position = any(each.offset is not None or each.lease for each in group.streams)
-            by_topic = found.certain if has_position else found.possible
-            by_topic[base_stream_name(origin)].add(group.name)
+    for group in await client.groups(stream=first_partition(origin)):
+        if group.name != owner and await _is_receiver(client, group):
+            found.by_topic[base_stream_name(origin)].add(group.name)
+
+
+async def _is_receiver(client: AsyncClient, group: GroupInfo) -> bool:
+    """Return whether a group that is listed for a partition processes its new records."""
+    for position in group.streams:
+        if position.offset is not None or position.lease:
+            return not is_history_note(await commit_metadata(client, group.name, position.stream))
+    return bool(group.members)

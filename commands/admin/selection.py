@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from ...client.arguments import checked_patterns, checked_stream
-from ...client.errors import UnknownStream
+from ...client.errors import Forbidden, UnknownStream
 from ...client.internal import require_latest_state
-from ...client.partitions import silence_partition_warning
+from ...client.partitions import OFFSET_REASON, partition_required, stored_name
 from ...client.protocol.wire import PATTERN
 from ...common.patterns import Patterns
 from ...replication.model.partitions import base_stream_name, split_partition
@@ -39,6 +40,28 @@ async def partition_names(client: StreamCalls, stream: str) -> list[str]:
     return [*(await client.stream(stream)).partitions] or [stream]
 
 
+def public_name(partition: StreamInfo) -> str:
+    """Return the name by which users know a listed partition: `NAME@0` for a topic's first."""
+    return partition.partitions[0] if partition.partitions else partition.name
+
+
+async def is_topic(client: StreamCalls, name: str) -> bool:
+    """Return whether `name` means several partitions.
+
+    A description would list all of them, which could use up the token's byte quota. Without the
+    right to list streams, return False: the call itself is then refused if it has to be.
+    """
+    with suppress(Forbidden):
+        return "@" not in name and bool(await client.streams(f"{checked_stream(name)}@1"))
+    return False
+
+
+async def require_partition(client: StreamCalls, name: str) -> None:
+    """Raise PartitionRequired for a topic's name, also while nodes still accept writes by it."""
+    if await is_topic(client, name):
+        raise partition_required(name, len(await partition_names(client, name)), OFFSET_REASON)
+
+
 async def matching_topics(client: StreamCalls, pattern: str) -> Topics:
     """Return the streams that match, without the system's."""
     listed = await client.streams(pattern)
@@ -52,7 +75,7 @@ async def required_topics(client: StreamCalls, pattern: str) -> Topics:
     """
     names = Patterns(checked_patterns(pattern)).names
     listed = await client.streams(pattern)
-    missing = {name.removesuffix("@0") for name in names} - {each.name for each in listed}
+    missing = {stored_name(name) for name in names} - {each.name for each in listed}
     for name in sorted(missing):
         await client.stream(name)  # the node knows whether it is missing or forbidden
     topics = fold_partitions(
@@ -60,8 +83,12 @@ async def required_topics(client: StreamCalls, pattern: str) -> Topics:
     )
     if not topics:
         raise UnknownStream(f"no stream matches {pattern}")
-    silence_partition_warning(*topics)  # the selection covers their partitions
     return topics
+
+
+def named_topics(pattern: str) -> set[str]:
+    """Return the streams that a list names in full, whole or by a partition."""
+    return {*map(base_stream_name, Patterns(checked_patterns(pattern)).names)}
 
 
 async def recreated_topics(client: StreamCalls, pattern: str, topics: Topics) -> set[str]:

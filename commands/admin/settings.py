@@ -22,11 +22,17 @@ from ...node.stream_settings import (
     parse_stream_config,
     with_defaults,
 )
-from ...replication.state.settings import conflicting_setting, forbidden_change
+from ...replication.state.settings import (
+    SEGMENT_MS,
+    conflicting_setting,
+    forbidden_change,
+    with_segment_default,
+)
 from .calls import Checks, Effort, Outcome, apply_each, map_concurrently
 from .losses import NO_LOSS, Loss, find_losses
-from .retention import affects_retention, estimate_removal
-from .selection import required_topics
+from .retention import affects_retention, estimate_removal, removes_more
+from .selection import named_topics, required_topics
+from .state_streams import STATE_REASONS, find_state_kinds
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, StreamInfo
@@ -87,11 +93,20 @@ def resolve_defaults(given: StreamConfig) -> StreamConfig:
     }
 
 
+def defaults_for(config: StreamConfig) -> StreamConfig:
+    """Return `DEFAULTS`, with the default `segment.ms` if a stream's description shows it."""
+    shows_default = with_segment_default({**config, SEGMENT_MS: -1}) == config
+    return {**DEFAULTS, SEGMENT_MS: config[SEGMENT_MS]} if shows_default else DEFAULTS
+
+
 def differences(config: StreamConfig, requested: StreamConfig) -> list[Change]:
     """Return the changes that give `config` the parsed values in `requested`."""
     current = with_defaults(config)
+    shown = with_segment_default({**current, **requested})
     return [
-        Change(name, current[name], new) for name, new in requested.items() if new != current[name]
+        Change(name, current[name], new)
+        for name, new in requested.items()
+        if current[name] not in (new, shown[name])
     ]
 
 
@@ -107,7 +122,7 @@ async def plan_alterations(
     client: AsyncClient, pattern: str, given: StreamConfig
 ) -> list[StreamPlan]:
     """Plan to alter the matching streams. Raises UnknownStream; ValueError for invalid input."""
-    plans = await _plan_changes(client, pattern, given)
+    plans = await _protect_state(client, pattern, await _plan_changes(client, pattern, given))
     return await _with_losses(client, plans, Checks(Effort.PATIENT))
 
 
@@ -124,7 +139,8 @@ async def check_alteration(client: AsyncClient, name: str, given: StreamConfig) 
 
 async def _plan_changes(client: AsyncClient, pattern: str, given: StreamConfig) -> list[StreamPlan]:
     if "@" in pattern:
-        raise ValueError(f"{pattern} names partitions: they share the settings of their stream")
+        whole = pattern.partition("@")[0]
+        raise ValueError(f"{pattern} names partitions, which share their settings: use {whole}")
     requested = _parse(given)
     await require_latest_state(client)
     plans = []
@@ -133,6 +149,25 @@ async def _plan_changes(client: AsyncClient, pattern: str, given: StreamConfig) 
         changes = differences(config, requested)
         plans.append(StreamPlan(name, partitions, changes, _refusal(config, requested)))
     return plans
+
+
+async def _protect_state(
+    client: AsyncClient, pattern: str, plans: list[StreamPlan]
+) -> list[StreamPlan]:
+    """Refuse settings that remove records of a stream with state, if only a wildcard selects it."""
+    named = named_topics(pattern)
+    endangered = [
+        plan.partitions[0]
+        for plan in plans
+        if plan.will_change
+        and plan.name not in named
+        and removes_more(plan.partitions[0].config, plan.new_values)
+    ]
+    refusals = {
+        name: f"{STATE_REASONS[kind]}, and would lose state: to alter it, name it in full"
+        for name, kind in (await find_state_kinds(client, endangered)).items()
+    }
+    return [replace(plan, refusal=refusals.get(plan.name, plan.refusal)) for plan in plans]
 
 
 async def _with_losses(

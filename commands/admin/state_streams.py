@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
+from ...client.internal import indexes_by_stream
 from ...replication.model.partitions import base_stream_name
 
 if TYPE_CHECKING:
-    from ...client import IndexInfo, StreamInfo
+    from ...client import AsyncClient, IndexInfo, StreamInfo
 
 StateKind: TypeAlias = Literal["compacted", "eventsourcing"]
+
+STATE_REASONS: Final = {
+    "compacted": "it is compacted",
+    "eventsourcing": "it belongs to an eventsourcing application",
+}
 
 _ADAPTER_INDEXES: Final = (
     {("by-event", "header:event")},
@@ -30,6 +36,15 @@ def eventsourcing_indexes(indexes: Iterable[IndexInfo]) -> list[str]:
         if required <= defined:
             return sorted(name for name, _ in required)
     return []
+
+
+async def find_state_kinds(
+    client: AsyncClient, partitions: Sequence[StreamInfo]
+) -> dict[str, StateKind]:
+    """Return the streams that hold state, among those of `partitions`."""
+    others = {base_stream_name(each.name) for each in partitions if not is_compacted(each)}
+    indexes = await indexes_by_stream(client, sorted(others)) if others else {}
+    return state_kinds(partitions, indexes)
 
 
 def state_kinds(

@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from ...client.internal import require_latest_state
-from ...client.partitions import partition_of, silence_partition_warning
+from ...client.partitions import first_partition
 from ...replication.model.partitions import base_stream_name
 from .calls import advisory, map_concurrently
 from .selection import partition_names
@@ -21,7 +21,6 @@ async def partitions_with_value(client: AsyncClient, topic: str, key: bytes) -> 
     """Return the partitions in which the key's newest record is not a tombstone."""
     await require_latest_state(client)
     names = await partition_names(client, topic)
-    silence_partition_warning(topic)
     has_values = await map_concurrently(lambda name: _has_value(client, name, key), names)
     return [name for name, has_value in zip(names, has_values, strict=True) if has_value]
 
@@ -29,7 +28,11 @@ async def partitions_with_value(client: AsyncClient, topic: str, key: bytes) -> 
 async def _has_value(client: AsyncClient, partition: str, key: bytes) -> bool:
     # `get` would have one timeout for the whole scan; here each page has its own.
     records = client.read_iter(
-        partition, key=key, order="desc", page_records=1, consistency="linearizable"
+        first_partition(partition),
+        key=key,
+        order="desc",
+        page_records=1,
+        consistency="linearizable",
     )
     async with aclosing(records):
         newest = await anext(records, None)
@@ -54,15 +57,12 @@ async def tombstone_caveats(
     with_value: list[str] = []
 
     async def check(name: str) -> None:
-        if name != partition and await _has_value(client, name, key):
+        if name != first_partition(partition) and await _has_value(client, name, key):
             with_value.append(name)
 
     async def check_all() -> bool:
         info = await client.stream(topic)
-        silence_partition_warning(topic)
         if caveat := compaction_caveat(info):
-            if partition == topic and (number := partition_of(key, len(info.partitions) or 1)):
-                caveat += f", also any that Java clients have sent to {info.partitions[number]}"
             caveats.append(caveat)
         await map_concurrently(check, info.partitions)
         return True

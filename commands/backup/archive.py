@@ -262,7 +262,7 @@ class Archive:
         except BadBackup as error:
             return file, error
 
-    def _read_all(
+    def read_all(
         self, files: Iterable[PieceFile]
     ) -> Iterator[tuple[PieceFile, ArchivePiece | BadBackup]]:
         """Yield each piece or its damage. Only bytes are read ahead: decoded entries are larger."""
@@ -279,7 +279,7 @@ class Archive:
         """
         digest = next((each.entry for each in self._backups_within(index, index)), None)
         damages = list[tuple[int, BadBackup]]()
-        for file, piece in self._read_all(self._index.after(index)):
+        for file, piece in self.read_all(self._index.after(index)):
             if file.first > index + 1:
                 break
             if isinstance(piece, BadBackup):

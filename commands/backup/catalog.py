@@ -9,8 +9,8 @@ The digest at the end of each name is the XXH3-128 of the file: one that was tor
 mixed up is noticed before any of it is used. Segments only grow, so a backup names the pieces that
 earlier ones have sent, and adds what is new. It exists once its manifest, written last, does.
 
-HISTORY, NUMBER and ENTRY are the backup's `Lineage`. They are in the name because releases before
-0.5.0, whose backups lack them, refuse a manifest with an unknown field.
+HISTORY, NUMBER and ENTRY are the backup's `Lineage`. The names of backups made before 0.5.0 lack
+them.
 
 Several clusters may keep theirs in one location. They share no file, and none removes another's.
 """
@@ -188,7 +188,7 @@ def _read_in_parts(location: BackupLocation, name: str) -> Iterator[bytes]:
             hasher.update(part)
             size += len(part)
             yield part
-    except (OSError, UnreachableLocation):
+    except OSError, UnreachableLocation:
         # Only a plain read distinguishes a faulty file from a faulty location.
         rest = read_checked(location, name)[size:]
         hasher.update(rest)

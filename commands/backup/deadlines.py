@@ -15,7 +15,7 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 CALL_S = 30.0
 """First time limit of a call whose progress is hidden."""
@@ -31,9 +31,8 @@ POLL_S = 0.25
 WARNING_S = 60.0
 """Shortest time between two warnings about retries."""
 
-T = TypeVar("T")
 
-logger = logging.getLogger("cute_logger.backup")
+logger = logging.getLogger(__name__)
 
 
 class Stalled(Exception):
@@ -93,7 +92,7 @@ class Watchdog:
             self._warn_at = time.monotonic() + WARNING_S
             self._warn(f"a request to the location {stall}; retrying")
 
-    def run(self, function: Callable[[], T], limit_s: float, hidden_bytes: int = 0) -> T:
+    def run[T](self, function: Callable[[], T], limit_s: float, hidden_bytes: int = 0) -> T:
         """Return the function's result. Raises its errors, Stalled and Abandoned."""
         if self._is_cancelled:
             raise Abandoned
@@ -155,7 +154,7 @@ class Connection:
             client = getattr(system, "client", system.ftp)
             threading.Thread(target=client.close, name="cute-location", daemon=True).start()
 
-    def run(self, operation: Callable[[Any], T], watchdog: Watchdog, sent_bytes: int = 0) -> T:
+    def run[T](self, operation: Callable[[Any], T], watchdog: Watchdog, sent_bytes: int = 0) -> T:
         """Call `operation` with the system. It may be repeated while an earlier attempt runs."""
         if self.has_deadlines:
             return self._attempt(operation, watchdog, inf)
@@ -165,7 +164,7 @@ class Connection:
             while True:
                 try:
                     return self._attempt(operation, watchdog, limit_s)
-                except (Stalled, TimeoutError):
+                except Stalled, TimeoutError:
                     if watchdog.is_shutdown or limit_s >= limit_s_max:
                         raise
                     watchdog.report_retry(Stalled(limit_s))
@@ -185,13 +184,13 @@ class Connection:
         with suppress(FileNotFoundError, PermissionError):
             system.info(self._root)
 
-    def _attempt(self, operation: Callable[[Any], T], watchdog: Watchdog, limit_s: float) -> T:
+    def _attempt[T](self, operation: Callable[[Any], T], watchdog: Watchdog, limit_s: float) -> T:
         if (system := self._system) is None:
             system = self._system = watchdog.run(self._connect, 2 * CALL_S)
         began = time.monotonic()
         try:
             result = watchdog.run(lambda: operation(system), limit_s, sum(self._upload_sizes))
-        except (Stalled, Abandoned, TimeoutError, ConnectionError, EOFError):
+        except Stalled, Abandoned, TimeoutError, ConnectionError, EOFError:
             if not self.has_deadlines and self._system is system:
                 self.reset()
             raise

@@ -20,7 +20,7 @@ _SECTION_NAMES = {kind.__struct_config__.tag: kind.__name__ for kind in get_args
 class Fingerprint:
     """Digests of a state's streams, and of each section that this build would write for it.
 
-    Both states lose the lifetimes of their tokens, which an older build drops.
+    Both states lose the lifetimes of their tokens, which the checkpoints of early backups lack.
     """
 
     def __init__(self, machine: StateMachine, logs: Mapping[int, LogState]) -> None:

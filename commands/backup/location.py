@@ -21,7 +21,7 @@ from datetime import datetime
 from functools import partial
 from io import BytesIO
 from pathlib import Path
-from typing import IO, Any, NamedTuple, Protocol, TypeVar
+from typing import IO, Any, NamedTuple, Protocol
 from urllib.parse import unquote
 
 from cute_logger.node.setting_values import parse_path
@@ -57,9 +57,6 @@ _COLD = ("GLACIER", "DEEP_ARCHIVE")
 """S3's storage classes whose objects cannot be read."""
 _MAKING_FOLDER = threading.Lock()
 """Keeps other threads out of a new folder until it has its owner, which their files inherit."""
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 
 class InvalidLocation(StorageError):
@@ -146,7 +143,9 @@ class BackupLocation(Hashable, Protocol):
         ...
 
 
-def read_ahead(read: Callable[[K], T], files: Iterable[K], size: Callable[[K], int]) -> Iterator[T]:
+def read_ahead[K, T](
+    read: Callable[[K], T], files: Iterable[K], size: Callable[[K], int]
+) -> Iterator[T]:
     """Read files in order, as many at a time as fit into `READ_AHEAD_BYTES`."""
     waiting, ahead = deque[tuple[Future[T], int]](), 0
     with ThreadPoolExecutor(IN_FLIGHT_MAX) as readers:
@@ -204,6 +203,8 @@ def _s3_options() -> tuple[dict[str, Any], bool]:
 
     configured = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
     config = {"max_pool_connections": IN_FLIGHT_MAX} | configured  # the library's default is 10
+    if "AWS_RETRY_MODE" not in os.environ:  # botocore's default mode gives up within 0.15 s
+        config.setdefault("retries", {"mode": "legacy"})
     has_deadlines = IS_SUPPORTED and "http_session_cls" not in configured
     if has_deadlines:
         config["http_session_cls"] = DeadlineSession
@@ -373,7 +374,7 @@ class ObjectStorage:
         """
         try:
             yield
-        except (FileNotFoundError, FileExistsError, UnreachableLocation):
+        except FileNotFoundError, FileExistsError, UnreachableLocation:
             raise
         except Exception as error:
             cause = cause_of(error)

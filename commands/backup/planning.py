@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import NamedTuple
 
+from cute_logger.client.partitions import stored_name
 from cute_logger.replication.state.machine import StateMachine
 
 from .archive import Archive
@@ -25,7 +26,10 @@ from .progress import NO_PROGRESS, Progress
 from .replaying import ArchiveReplay, replay_in_memory, time_at
 from .restore_plan import BackupOnly, RestorePlan
 
-_APPROXIMATE = ". --no-archive restores it approximately, from the backups alone"
+_APPROXIMATE = (
+    ". --no-archive restores it approximately, from the backups alone,"
+    " unless that may tear transactions"
+)
 _RUN_MS_MAX = 3_600_000
 """How far back the other deletions of one command are looked for."""
 
@@ -46,10 +50,11 @@ def plan_restore(
     progress: Progress = NO_PROGRESS,
     *,
     use_archive: bool = True,
+    even_if_torn: bool = False,
 ) -> RestorePlan:
     """Choose how to restore the cluster. Only a point can do without the archive.
 
-    Blocks; raises BadBackup.
+    Without `even_if_torn`, such a plan fails if it may tear transactions. Blocks; raises BadBackup.
     """
     archive = Archive(location, cluster_id)
     plan: RestorePlan
@@ -61,7 +66,7 @@ def plan_restore(
         point = target.point
         history = archive if point is None else point.history_in(archive)
         replay = plan_replay(history, point, progress) if use_archive else None
-        plan = replay or _plan_from_backups(history, point)
+        plan = replay or _plan_from_backups(history, point, even_if_torn=even_if_torn)
         if history.history != archive.history:
             plan.warnings.append(DISCARDED_HISTORY)
         if point is None:
@@ -72,7 +77,9 @@ def plan_restore(
     return plan
 
 
-def _plan_from_backups(archive: Archive, point: RestorePoint | None) -> RestorePlan:
+def _plan_from_backups(
+    archive: Archive, point: RestorePoint | None, *, even_if_torn: bool
+) -> RestorePlan:
     location = archive.location
     if not archive.backups:
         raise BadBackup(f"there is no backup of cluster {archive.cluster_id} at {location.url}")
@@ -82,7 +89,7 @@ def _plan_from_backups(archive: Archive, point: RestorePoint | None) -> RestoreP
             return BackupOnly(location, load_manifest(location, newest.name))
     backup, later = backups_around(location, archive.cluster_id, point)
     if later is not None:
-        return BackupRollForward(location, backup, later, point)
+        return BackupRollForward(location, backup, later, point, even_if_torn=even_if_torn)
     plan = BackupOnly(location, backup)
     if point.timestamp > newest.timestamp:
         plan.warnings.append(f"changes after {time_text(newest.timestamp)} may be missing")
@@ -126,7 +133,10 @@ def plan_replay_to_deletion(archive: Archive, streams: str, progress: Progress) 
     """
     histories = [each for each in histories_newest_first(archive) if each.pieces and each.backups]
     if not histories:
-        raise BadBackup(f"{archive.location.url} has no archive, which --until-deleted requires")
+        raise BadBackup(
+            f"{archive.location.url} has no archive, which --until-deleted requires:"
+            " give --until a time before the deletion"
+        )
     for history in histories:
         warnings = [] if history.history == archive.history else [DISCARDED_HISTORY]
         deletions = _find_deletions(history, streams, progress, warnings)
@@ -159,7 +169,7 @@ def _find_deletions(
 ) -> Iterator[LastState]:
     """Yield the deletions, also those in a gap, newest first."""
     end = archive.restorable_range(archive.backups[-1]).last_index
-    moments = last_states(archive, name_matcher(streams), progress, warnings)
+    moments = last_states(archive, name_matcher(stored_name(streams)), progress, warnings)
     return (each for each in moments if each.raft_index < end)
 
 

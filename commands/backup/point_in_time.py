@@ -3,7 +3,8 @@
 The records of all Raft entries up to the restore point are appended to the earlier backup's state.
 Everything else stays as in that backup: group offsets, settings, and data deleted or trimmed since.
 If the next backup lacks a stream's records (trimmed, compacted, or the stream deleted), the stream
-ends there and is reported. So transactions may be torn: `Differences` says where.
+ends there and is reported. So transactions may be torn: `Differences` says where, and the restore
+then fails unless its caller accepts that.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from cute_logger.replication.state.sections import GroupRows, KeyRows
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.segment_reference import is_reference
+from cute_logger.storage.errors import StorageError
 
 from .archive import Archive
 from .batches import batches_in
@@ -135,23 +137,23 @@ class Differences(NamedTuple):
     def may_be_torn(self) -> bool:
         return bool(self.extended_streams and (self.incomplete_streams or self.groups))
 
+    def torn_parts(self) -> list[str]:
+        """Return the lines that name what a transaction may be torn between."""
+        return _format_rows(
+            ("streams with records from after the backup", self.extended_streams),
+            ("streams that may lack records", self.incomplete_streams),
+            ("groups that are back at the backup, and may repeat work", self.groups),
+        )
+
     def warnings(self) -> list[str]:
         """Return the lines that describe them; none if the result is known to be consistent."""
-
-        def format_rows(*rows: tuple[str, list[str]]) -> list[str]:
-            return [f"  {what}: {', '.join(names)}" for what, names in rows if names]
-
         lines = []
         if self.may_be_torn:
             lines += [
                 "warning: transactions may be torn, since only some of their parts are restored"
             ]
-            lines += format_rows(
-                ("streams with records from after the backup", self.extended_streams),
-                ("streams that may lack records", self.incomplete_streams),
-                ("groups that are back at the backup, and may repeat work", self.groups),
-            )
-        if changes := format_rows(
+            lines += self.torn_parts()
+        if changes := _format_rows(
             ("streams left out, which had no records yet", self.missing_streams),
             ("indexes left out", self.missing_indexes),
             ("streams whose settings may be those of another time", self.altered_streams),
@@ -160,6 +162,18 @@ class Differences(NamedTuple):
                 "warning: these changed between the backups, perhaps before the restore point"
             ]
         return lines + changes
+
+
+def _format_rows(*rows: tuple[str, list[str]]) -> list[str]:
+    return [f"  {what}: {', '.join(names)}" for what, names in rows if names]
+
+
+class TornRestore(StorageError):
+    """A roll-forward would restore only some parts of transactions."""
+
+    def __init__(self, point: RestorePoint, differences: Differences) -> None:
+        cause = f"without an archive, a restore to {point} may tear transactions"
+        super().__init__("\n".join([cause, *differences.torn_parts()]))
 
 
 class BackupRollForward(RestorePlan):
@@ -171,9 +185,16 @@ class BackupRollForward(RestorePlan):
     """
 
     def __init__(
-        self, location: BackupLocation, backup: Backup, later: Backup, point: RestorePoint
+        self,
+        location: BackupLocation,
+        backup: Backup,
+        later: Backup,
+        point: RestorePoint,
+        *,
+        even_if_torn: bool = False,
     ) -> None:
         super().__init__(location, backup)
+        self._even_if_torn = even_if_torn
         self.lacking: set[str] = set()
         """Names of the streams that may end too early."""
         self.differences = Differences([], [], [], [], [], [])
@@ -184,9 +205,25 @@ class BackupRollForward(RestorePlan):
         self._outline = load_outline(location, later)._replace(logs={})
         self._then = self._outline.machine
         self._names = {stream.id: name for name, stream in self._then.streams.items()}
+        self._restored = self._restored_between()
+        """Raft index of each stream's restore between the backups; appends cannot repeat it."""
         new = set(later.pieces) - set(backup.pieces)
         parsed = [(piece, name) for name in new if (piece := SegmentPiece.parse(name)) is not None]
         self._pieces = sorted(each for each in parsed if self._has_appends(each[0]))
+
+    def _restored_between(self) -> dict[int, int]:
+        """Return the first Raft index of the streams that were restored between the backups."""
+        found = {
+            stream.id: stream.first_index
+            for stream in self._then.streams.values()
+            if stream.restored_from and stream.first_index > self.backup.index
+        }
+        if not found:
+            return found
+        # A partition that an earlier restore left empty has the index of its first append.
+        with closing(load_outline(self.location, self.backup)) as earlier:
+            first_id = earlier.machine.next_stream_id
+        return {number: index for number, index in found.items() if number >= first_id}
 
     def state_time_ms(self, machine: StateMachine) -> int:
         return self._state_ms  # the jobs are still the backup's
@@ -196,7 +233,7 @@ class BackupRollForward(RestorePlan):
 
     def _has_appends(self, piece: SegmentPiece) -> bool:
         """Return whether the piece is not staged and its segment lacks no record."""
-        if piece.stream not in self._names:
+        if piece.stream not in self._names or piece.stream in self._restored:
             return False
         # A compacted segment is rewritten: the records that it replaced are no longer known.
         # A materialized link has a generation too, but lacks nothing.
@@ -233,7 +270,7 @@ class BackupRollForward(RestorePlan):
         )
 
     def apply(self, recovered: Recovered) -> None:
-        """Append the records up to the restore point. Blocks; raises BadBackup, OSError."""
+        """Append the records up to the point. Blocks; raises BadBackup, TornRestore, OSError."""
         machine = recovered.machine
         self._state_ms = super().state_time_ms(machine)
         if self._point == RestorePoint(self.backup.timestamp):
@@ -243,7 +280,7 @@ class BackupRollForward(RestorePlan):
         if end is None and self._point.stream is not None:
             raise BadBackup(f"no backup has the record {self._point} any more")
         rolling = RollForward(machine, self._then, self._outline.sections_of(KeyRows))
-        unwanted: dict[int, int] = {}
+        unwanted = {number: 0 for number, index in self._restored.items() if end and index >= end}
         """First unwanted offset by stream number."""
         for number, batch, is_linked in self._later_batches():
             if end is not None and batch.index >= end:
@@ -257,6 +294,8 @@ class BackupRollForward(RestorePlan):
         self.differences = self._compare(machine, rolling.extended, end)
         self.warnings += self._letter_warnings(machine)
         self._outline.close()
+        if self.differences.may_be_torn and not self._even_if_torn:
+            raise TornRestore(self._point, self.differences)
 
     def _letter_warnings(self, machine: StateMachine) -> Iterator[str]:
         """Warn of the marks that only the later backup has: it does not say when they were set."""

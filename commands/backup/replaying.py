@@ -86,6 +86,9 @@ class ArchiveReplay(RestorePlan):
     def state_time_ms(self, machine: StateMachine) -> int:
         return wall_time_of(machine, self.timestamp)
 
+    def tokens_index(self, machine: StateMachine) -> int:
+        return machine.applied_index
+
     def apply(self, recovered: Recovered) -> None:
         """Apply the entries. Blocks; raises BadBackup, StorageError, OSError."""
         machine = recovered.machine
@@ -158,14 +161,19 @@ class ArchiveReplay(RestorePlan):
             )
 
 
-def wall_time(entry: Entry) -> int | None:
-    """Return the time at which the entry was proposed, in ms; None if it carries no wall time."""
+def commands_in(entry: Entry) -> list[Command]:
+    """Return the commands of an archived entry. Raises BadBackup."""
     if entry.payload[:1] != COMMAND:
-        return None
+        return []
     try:
-        commands = decode_commands(memoryview(entry.payload)[1:])
+        return decode_commands(memoryview(entry.payload)[1:])
     except BadEntry as error:
         raise _unsupported_error(entry, error) from None
+
+
+def wall_time(entry: Entry) -> int | None:
+    """Return the time at which the entry was proposed, in ms; None if it carries no wall time."""
+    commands = commands_in(entry)
     return max((each.timestamp for each in commands if _has_wall_time(each)), default=None)
 
 

@@ -22,6 +22,8 @@ class RestorePlan:
         self.backup = backup
         self.warnings: list[str] = []
         """The ways in which the result may differ from what was asked for; `apply` adds some."""
+        self.revoked_tokens: list[str] = []
+        """The names of the tokens that the restore has left out, since they were revoked later."""
 
     def apply(self, recovered: Recovered) -> None:
         """Add what came after the backup. Blocks; raises StorageError, OSError."""
@@ -45,6 +47,10 @@ class RestorePlan:
     def state_time_ms(self, machine: StateMachine) -> int:
         """Return the wall time of the jobs in `machine`, after `apply`."""
         return wall_time_of(machine, self.backup.timestamp)
+
+    def tokens_index(self, machine: StateMachine) -> int:
+        """Return the Raft index that the tokens in `machine` are from, after `apply`."""
+        return self.backup.index
 
     def shared_index(self) -> int | None:
         """Return the Raft index after which records may be missing, after `apply`, if any."""

@@ -18,11 +18,17 @@ from cute_logger.common.units import approx_size
 from cute_logger.replication.config import Address, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import NoSpace, Recovery, rebootstrap
 from cute_logger.replication.engine.recovery import Recovered, open_folder
+from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.release import release
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
 from cute_logger.storage.folder import checkpoint
-from cute_logger.storage.folder.data_folder import FORMAT_NAME, LOCK_NAME, DataFolder
+from cute_logger.storage.folder.data_folder import (
+    FORMAT_NAME,
+    LOCK_NAME,
+    RESTORING_NAME,
+    DataFolder,
+)
 from cute_logger.storage.segments.names import SegmentName, store_path
 from cute_logger.storage.segments.store import Store
 from cute_logger.storage.wal.wal import Wal
@@ -33,9 +39,9 @@ from .expiry import removal_warnings
 from .location import BackupLocation
 from .progress import Progress
 from .restore_plan import BackupOnly, RestorePlan
+from .revocations import Revocations
 from .states import decode_state
 
-BUILDING = "restoring"
 _PARTS = ("checkpoint", "wal", "streams", "node", FORMAT_NAME)
 """Parts of a data folder, in the order in which they are moved into place."""
 
@@ -66,7 +72,7 @@ def build(
     Blocks. Raises WrongFormat if something is there, BadBackup, StorageError, OSError.
     """
     plan = plan or BackupOnly(location, backup)
-    building = f"{path}/{BUILDING}"
+    building = f"{path}/{RESTORING_NAME}"
     files.make_folder(path)
     files.sync_folder(posixpath.dirname(posixpath.normpath(path)) or ".")
     with closing(files.lock(f"{path}/{LOCK_NAME}")):
@@ -76,6 +82,7 @@ def build(
             _restore_base(plan, building, node, cluster[node], progress, files)
         ) as recovered:
             plan.apply(recovered)
+            _keep_revocations(plan, recovered.machine, progress)
             plan.warnings += removal_warnings(recovered.machine)
             state_ms, shared = plan.state_time_ms(recovered.machine), plan.shared_index()
             kept_in = f"{location.url}/{plan.backup.label}"
@@ -87,6 +94,14 @@ def build(
             files.sync_folder(path)
         files.remove_folder(building)
     return done
+
+
+def _keep_revocations(plan: RestorePlan, machine: StateMachine, progress: Progress) -> None:
+    """Remove the tokens that were revoked after the plan's end, and note them in the plan."""
+    revocations = Revocations(machine.tokens, progress)
+    revocations.apply(plan.location, plan.backup, plan.tokens_index(machine))
+    plan.revoked_tokens = sorted(revocations.names)
+    plan.warnings += revocations.warnings()
 
 
 @contextmanager
@@ -161,19 +176,19 @@ def _restore_files(
 def _clear_folder(files: FileSystem, path: str) -> None:
     """Remove the leftovers of an earlier attempt; refuse a folder that contains anything else."""
     names = set(files.listdir(path)) - {LOCK_NAME, "lost+found"}
-    is_ours = BUILDING in names and FORMAT_NAME not in names
-    strange = names - {BUILDING, *_PARTS} if is_ours else names
+    is_ours = RESTORING_NAME in names and FORMAT_NAME not in names
+    strange = names - {RESTORING_NAME, *_PARTS} if is_ours else names
     if strange:
         reason = f'it contains "{min(strange)}": a restore requires an empty folder'
         raise WrongFormat(path, reason)
-    for name in sorted(names - {BUILDING}):
+    for name in sorted(names - {RESTORING_NAME}):
         if name in ("checkpoint", "node"):
             files.remove(f"{path}/{name}")
         else:
             files.remove_folder(f"{path}/{name}")
-    if BUILDING in names:  # last: it marks the others as leftovers of ours
+    if RESTORING_NAME in names:  # last: it marks the others as leftovers of ours
         files.sync_folder(path)
-        files.remove_folder(f"{path}/{BUILDING}")
+        files.remove_folder(f"{path}/{RESTORING_NAME}")
 
 
 def _append(files: FileSystem, folder: str, segment: SegmentName, data: bytes) -> None:

@@ -123,5 +123,5 @@ def is_intact(location: BackupLocation, name: str) -> bool:
     """Return whether the location returns the bytes that were written as `name`."""
     try:
         return has_digest(name, location.read(name))
-    except (FileNotFoundError, UnreadableFile):
+    except FileNotFoundError, UnreadableFile:
         return False

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -21,6 +21,11 @@ from cute_logger.replication.state.kafka.group_metadata import GroupMetadataRows
 from cute_logger.replication.state.kafka.transaction import CommitterRows, OpenTransaction
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.release import release
+from cute_logger.replication.state.restore_sections import (
+    StagedGroupRows,
+    StagedJobRows,
+    StagedKeyRows,
+)
 from cute_logger.replication.state.sections import (
     BadCheckpoint,
     GeneratedTransactionRows,
@@ -47,11 +52,12 @@ _LARGE_TABLES = (
     KeyRows,
     OpenTransaction,
     ProducerRows,
+    StagedGroupRows,
+    StagedJobRows,
+    StagedKeyRows,
     TransactionRows,
 )
 _LARGE_TAGS = {kind.__struct_config__.tag for kind in _LARGE_TABLES}
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 
 class BadBackup(StorageError):
@@ -71,7 +77,7 @@ class BackupState(NamedTuple):
     logs: dict[int, LogState]
     """The extent of each stream's segments, by the stream's number."""
 
-    def sections_of(self, kind: type[S]) -> Iterator[S]:
+    def sections_of[S: msgspec.Struct](self, kind: type[S]) -> Iterator[S]:
         """Read and decode the sections of one kind. Blocks; raises BadBackup."""
         for section in self.read_sections():
             if tag_of(section) == kind.__struct_config__.tag:

@@ -17,6 +17,8 @@ from functools import cache, partial
 from itertools import groupby, islice
 
 from cute_logger.client import AsyncClient, CuteError, StreamInfo
+from cute_logger.client.internal import require_latest_state
+from cute_logger.client.partitions import stored_name
 from cute_logger.client.protocol.wire import PATTERN
 from cute_logger.replication.model.partitions import base_stream_name, partitions_of
 
@@ -66,6 +68,10 @@ class StreamPlan:
     )
     """One for each replay or backup. Entering one blocks, and may add warnings."""
     warnings: list[str] = field(default_factory=list)
+    is_first_partition: bool = False
+    """True for `NAME@0`: backups have it under its topic's name, and the others are left out."""
+    may_lack_commits: bool = False
+    """True if the source is a backup from before the wanted moment; commits leave no trace."""
 
     def target_of(self, name: str) -> str:
         return self.new_name.replace("*", name)
@@ -88,6 +94,7 @@ async def plan_stream_restore(
     """
     if is_pattern(streams) and "*" not in (new_name or "*"):
         raise InvalidChoice("--as: with a pattern, expected * for each name, as in '*.restored'")
+    given, streams = streams, stored_name(streams)
     is_wanted = name_matcher(streams)
     await _commit_index(client)  # so that the list has all that was acknowledged
     is_valid = is_pattern(streams) or PATTERN.fullmatch(streams)  # the planner reports a bad name
@@ -97,6 +104,7 @@ async def plan_stream_restore(
         if each.name == streams or is_wanted(base_stream_name(each.name))
     ]
     plan = StreamPlan(new_name or "*", {each.id for each in found if each.id})
+    plan.is_first_partition = given != streams
     planner = _Planner(client, streams, until, found, plan, progress)
     newest = Archive(location, cluster_id)
     plan.warnings += filter(None, [newest.describe_lost_history()])
@@ -306,6 +314,7 @@ class _Planner:
                 if until is None:
                     _check_only_one(archive, file, backup, state, self._streams)
             when = time_text(file.timestamp)
+            plan.may_lack_commits = until != RestorePoint(file.timestamp)
             if below:
                 self._check_trims(archive, at, state)
             elif until is not None and not is_newest:
@@ -383,10 +392,8 @@ class _Planner:
 
 async def _commit_index(client: AsyncClient) -> int:
     """Return a Raft index that covers all that was acknowledged; later requests see it too."""
-    try:
-        return (await client.read_log_page("none", limit=1, consistency="linearizable")).index
-    except CuteError:  # an old cluster has no global order
-        return (await client.cluster()).commit_index
+    await require_latest_state(client)
+    return client.session_token
 
 
 def _not_archived_message(names: str, timestamp: int) -> str:

@@ -12,15 +12,20 @@ from typing import IO, NamedTuple
 
 from msgspec.structs import replace
 
+from cute_logger.replication import levels
 from cute_logger.replication.engine.offline_replay import update_files
 from cute_logger.replication.engine.recovery import Recovered
 from cute_logger.replication.model.partitions import partitions_of
+from cute_logger.replication.state.added_partitions import Addition
 from cute_logger.replication.state.commands import DeleteStream, TrimStream
 from cute_logger.replication.state.jobs.letter_marks import LetterMarks
+from cute_logger.replication.state.jobs.queue import OpenJob
 from cute_logger.replication.state.machine import StateMachine
+from cute_logger.replication.state.packed_keys import EncodedRows
+from cute_logger.replication.state.positions import Position
 from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.commit_order import PlacedRecord, placed_records
 from cute_logger.storage.segments.store import parse_all
 
 from .archive import Archive
@@ -38,11 +43,15 @@ _READ_BYTES = 1 << 20
 
 
 class GroupProgress(NamedTuple):
-    """A group's progress: all below `offset` is done, except the records at `open`."""
+    """A group's progress: all below `read_to` is done, except its open jobs."""
 
     group: str
-    offset: int
-    open: Sequence[int]
+    position: Position
+    read_to: int
+    jobs: Mapping[int, OpenJob] | None
+    """The open jobs by offset; None unless the group has workers."""
+    clock_ms: int
+    """The time of the copy on the clock of the jobs."""
 
 
 class SavedPartition(NamedTuple):
@@ -55,15 +64,26 @@ class SavedPartition(NamedTuple):
     """If only trimmed records are restored, the first offset that still exists."""
     groups: list[GroupProgress]
     batches: Callable[[], Iterable[Batch]]
-    marks: LetterMarks | None = None
+    marks: LetterMarks | None
     """The marks of its dead letters; None unless it is known to hold any."""
+    keys: EncodedRows
+    """The idempotency keys, which a replayed deletion removes from `stream`."""
+    log_time: int
+    """Log time of the copy."""
+    tombstones_from: int
+    trimmed_until: int | None
+    """Time after the timestamps of the records below `start`, if it is known."""
 
-    def records(self) -> Iterator[StoredRecord]:
+    def age_ms(self, log_time: int) -> int:
+        """Return the age that something of this log time had in the copy."""
+        return max(0, self.log_time - log_time)
+
+    def placed_records(self) -> Iterator[PlacedRecord]:
         """Yield the records in `[start, end)`, each once. Blocks; raises StorageError."""
         start = self.start
         for batch in self.batches() if start < self.end else ():
             if batch.base_offset < self.end and start < batch.next_offset:
-                yield from (each for each in batch.records() if start <= each.offset < self.end)
+                yield from placed_records(batch, start, self.end)
                 start = batch.next_offset
 
 
@@ -74,6 +94,8 @@ class SavedStream(NamedTuple):
     label: str
     """A name of that state, the same in every run."""
     timestamp: int
+    addition: Addition | None
+    """The last addition of partitions, if there was one."""
 
     @property
     def stream(self) -> Stream:
@@ -81,30 +103,56 @@ class SavedStream(NamedTuple):
         return self.partitions[0].stream
 
 
-def _saved_partitions(
+def _saved_stream(
     machine: StateMachine,
     name: str,
     batches: Callable[[Stream], Iterable[Batch]],
     below: Mapping[str, int],
-) -> list[SavedPartition]:
-    found = []
-    for each in partitions_of(machine.streams, name):
-        stream, end = machine.streams[each], below.get(each)
-        offsets = stream.log_start_offset, min(stream.next_offset, below.get(each, 1 << 63))
-        groups = _group_progress(machine, each)
-        marks = machine.letter_marks.get(each)
-        found.append(SavedPartition(stream, *offsets, end, groups, partial(batches, stream), marks))
-    return found
+    label: str,
+    timestamp: int,
+) -> SavedStream:
+    partitions = [
+        _saved_partition(machine, machine.streams[each], batches, below.get(each))
+        for each in partitions_of(machine.streams, name)
+    ]
+    return SavedStream(partitions, label, timestamp, machine.additions.get(name))
+
+
+def _saved_partition(
+    machine: StateMachine,
+    stream: Stream,
+    batches: Callable[[Stream], Iterable[Batch]],
+    below: int | None,
+) -> SavedPartition:
+    start = stream.log_start_offset
+    end = stream.next_offset if below is None else max(start, min(stream.next_offset, below))
+    tombstones_from = stream.lost_tombstones_end
+    if machine.feature_level < levels.KEPT_TOMBSTONES:  # their removal was not recorded
+        tombstones_from = stream.tombstones_below(machine.log_time)
+    trim = machine.removals.trims.get(stream.id)
+    return SavedPartition(
+        stream,
+        start,
+        end,
+        below,
+        _group_progress(machine, stream.name),
+        partial(batches, stream),
+        machine.letter_marks.get(stream.name),
+        stream.keys.encoded(),
+        machine.log_time,
+        tombstones_from,
+        None if trim is None else trim.trimmed_until,
+    )
 
 
 def _group_progress(machine: StateMachine, name: str) -> list[GroupProgress]:
-    """Return the progress of the groups that have an offset in the partition `name`."""
-    found = []
-    for group in machine.groups.position_table.groups_in(name):
-        position, queue = machine.groups.find(group, name), machine.groups.jobs.find(group, name)
-        if position is not None and position.offset is not None:
-            at = (queue.read_to, [*queue.open]) if queue is not None else (position.offset, [])
-            found.append(GroupProgress(group, *at))
+    """Return the progress of the groups that have committed in the partition `name`."""
+    found, clock_ms = [], machine.groups.now(machine.log_time)
+    for group, position in machine.groups.position_table.copy_of(name).items():
+        if (queue := machine.groups.jobs.find(group, name)) is not None:
+            found.append(GroupProgress(group, position, queue.read_to, queue.open.copy(), clock_ms))
+        elif position.offset is not None or position.negative_offset is not None:
+            found.append(GroupProgress(group, position, position.offset or 0, None, clock_ms))
     return found
 
 
@@ -135,9 +183,7 @@ def from_backup(
                 yield from with_links_resolved(archive.location, backup, kept)
 
     yield [
-        SavedStream(
-            _saved_partitions(state.machine, name, batches, below), backup.label, file.timestamp
-        )
+        _saved_stream(state.machine, name, batches, below, backup.label, file.timestamp)
         for name in names
     ]
 
@@ -210,8 +256,7 @@ def from_moments(
             label = replace(
                 replay.backup, index=moment.raft_index, timestamp=moment.timestamp
             ).label
-            partitions = _saved_partitions(machine, moment.name, batches, {})
-            found.append(SavedStream(partitions, label, moment.timestamp))
+            found.append(_saved_stream(machine, moment.name, batches, {}, label, moment.timestamp))
 
         def before_removal(stream: Stream, command: TrimStream | DeleteStream) -> None:
             names = partitions_of(machine.streams, stream.name)
@@ -262,7 +307,7 @@ def from_trims(
                 if stream.name in machine.letter_marks:
                     trimmed_marks[stream.name].update(machine.letter_marks[stream.name])
                 for each in _group_progress(machine, stream.name):
-                    if min((each.offset, *each.open)) < command.before:
+                    if min((each.read_to, *(each.jobs or ()))) < command.before:
                         overtaken[stream.name].setdefault(each.group, each)
 
         def batches(stream: Stream) -> Iterable[Batch]:
@@ -271,15 +316,19 @@ def from_trims(
 
         machine.before_removal = before_removal
         replay.apply(recovered)
+        label = replace(replay.backup, index=trims.last_index, timestamp=trims.timestamp).label
+        saved = _saved_stream(
+            machine, existing.name, batches, existing.starts, label, trims.timestamp
+        )
         partitions = []
-        for each in _saved_partitions(machine, existing.name, batches, existing.starts):
+        for each in saved.partitions:
             name = each.stream.name
             groups = {one.group: one for one in each.groups} | overtaken[name]
-            start = starts.get(name, each.start)
+            if name in starts:  # the replayed trims do not concern the copy
+                each = each._replace(start=starts[name], trimmed_until=None)
             if each.marks is not None:
                 each.marks.update(trimmed_marks[name])
-            partitions.append(each._replace(start=start, groups=[*groups.values()]))
+            partitions.append(each._replace(groups=[*groups.values()]))
         warnings += replay.warnings
         progress.restart("restoring", trims.cluster_bytes)
-        label = replace(replay.backup, index=trims.last_index, timestamp=trims.timestamp).label
-        yield [SavedStream(partitions, label, trims.timestamp)]
+        yield [saved._replace(partitions=partitions)]

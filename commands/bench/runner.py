@@ -122,7 +122,7 @@ async def _send_line(worker: asyncio.subprocess.Process, line: str) -> None:
     worker.stdin.write(line.encode() + b"\n")
     try:
         await worker.stdin.drain()
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         raise WorkerFailed("a worker exited before it received its assignment") from None
 
 

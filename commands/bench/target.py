@@ -43,10 +43,10 @@ class Target(Protocol):
 
     def sender(self, stream: str) -> AbstractAsyncContextManager[Sender]: ...
 
-    def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes], None]:
+    def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes]]:
         """Yield the oldest `count` values of a stream, which must contain at least that many."""
 
-    def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes], None]:
+    def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes]]:
         """Yield all values from the oldest on, as they arrive, for ever."""
 
     async def close(self) -> None: ...
@@ -87,13 +87,13 @@ class CuteTarget:
         ) as producer:
             yield _CuteSender(producer)
 
-    async def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes], None]:
+    async def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes]]:
         pages = self._client.read_pages(stream, 0, count, page_records=PAGE_RECORDS)
         async with aclosing(pages):
             async for page in pages:
                 yield [record.value or b"" for record in page.records]
 
-    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes]]:
         async with aclosing(self._client.tail_pages(stream, 0)) as pages:
             async for page in pages:
                 yield [record.value or b"" for record in page.records]

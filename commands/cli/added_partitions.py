@@ -30,7 +30,7 @@ async def follow_partitions(
         async with asyncio.TaskGroup() as tasks:
             for follower in followers:
                 tasks.create_task(follower)
-            while True:
+            while "@" not in stream:
                 added = await _wait_for_more(client, stream, count)
                 count += len(added)
                 print_note(f"{stream} now has {count} partitions; following all of them")

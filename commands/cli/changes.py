@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import click
 
-from ...client.errors import OutcomeUnknown
+from ...client.errors import OutcomeUnknown, PartitionRequired
 from ...client.internal import caller_of
-from ...client.partitions import replace_partition_warning
 from ...client.transport.urls import mask_passwords
 from ..platforms.console import shell_continues_lines
+from .connect import Hint
 from .output import can_prompt, escape_controls, stderr_columns
 
 if TYPE_CHECKING:
@@ -42,6 +42,16 @@ def advised_command(name: str, arguments: Sequence[str], options: Sequence[str] 
     if any(each.startswith("-") for each in arguments):
         return shlex.join([*words, *options, "--", *arguments])
     return shlex.join([*words, *arguments, *options])
+
+
+@contextmanager
+def advising_partition(advice: Callable[[str], str]) -> Iterator[None]:
+    """Add a hint to the refusal of a topic's name. `advice` gets the first partition's name."""
+    try:
+        yield
+    except PartitionRequired as refusal:
+        refusal.add_note(Hint(advice(refusal.partitions[0])))
+        raise
 
 
 def print_advice(text: str, commands: Sequence[str]) -> None:
@@ -95,16 +105,3 @@ def report_failures(outcome: Outcome, participle: str) -> int:
 def failure_fields(outcome: Outcome) -> dict[str, object]:
     """Return the members of a JSON result that name the streams that were not changed."""
     return {"failed": outcome.failed, "unknown": outcome.unknown}
-
-
-def advice_on_partitions(advice: str) -> AbstractContextManager[None]:
-    """Print `advice` if the block uses only a topic's first partition, in place of the client's
-    advice for Python.
-    """
-
-    def warn(topic: str, count: int) -> None:
-        print_note(
-            f"{topic} has {count} partitions, but this command uses only the first: {advice}"
-        )
-
-    return replace_partition_warning(warn)

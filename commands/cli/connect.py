@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial, wraps
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -27,6 +27,8 @@ FIRST_CONTACT_S = 5.0
 """Timeout for reaching the first node. Later calls wait longer, to ride out node restarts."""
 
 COMPLETION_S = 1.0
+CONFIRMATION_S = 3.0
+"""Time for which a description waits for a leader, before it shows what a node has."""
 
 
 class Hint(str):
@@ -35,6 +37,7 @@ class Hint(str):
 
 SKIP_GAPS_HINT = Hint("use --skip-gaps to continue with the remaining records")
 STOP_CONSUMERS_HINT = Hint("stop the group's consumers, commit again, and then restart them")
+LOCAL_HINT = Hint("use --consistency local to read what a node has, which may be stale")
 
 _UNFIT_STATES = {
     "not_a_member": "is not a member of the cluster",
@@ -43,12 +46,8 @@ _UNFIT_STATES = {
     "lagging": "lags behind the other nodes",
 }
 
-P = ParamSpec("P")
-T = TypeVar("T")
-C = TypeVar("C", bound="Calls")
 
-
-def server_option(command: Callable[P, T]) -> Callable[P, T]:
+def server_option[**P, T](command: Callable[P, T]) -> Callable[P, T]:
     """Add `--server`, `--token-file` and `--ca` to a command."""
     return click.option(
         "--server",
@@ -57,7 +56,7 @@ def server_option(command: Callable[P, T]) -> Callable[P, T]:
     )(token_option(ca_option(command)))
 
 
-def token_option(command: Callable[P, T]) -> Callable[P, T]:
+def token_option[**P, T](command: Callable[P, T]) -> Callable[P, T]:
     """Add `--token-file`, whose content replaces the variable CUTE_TOKEN."""
 
     def export_token(_: click.Context, __: click.Parameter, path: str | None) -> None:
@@ -78,7 +77,7 @@ def token_option(command: Callable[P, T]) -> Callable[P, T]:
     )(command)
 
 
-def ca_option(command: Callable[P, T]) -> Callable[P, T]:
+def ca_option[**P, T](command: Callable[P, T]) -> Callable[P, T]:
     """Add `--ca`, which sets the variable CUTE_CA, so worker processes get it too."""
 
     def export_ca(_: click.Context, __: click.Parameter, path: str | None) -> None:
@@ -117,17 +116,19 @@ def _complete_names(
     incomplete: str,
 ) -> list[str]:
     from ...client.errors import CuteError
+    from ...client.internal import set_default_consistency
 
     async def fetch_names() -> list[str]:
         pattern = f"{incomplete}*" if incomplete else None
         async with create_client(kind, ctx.params.get("server")) as client:
+            set_default_consistency(client, "local")
             listed = await asyncio.wait_for(listing(client, pattern), COMPLETION_S)
         return [info.name for info in listed]
 
     try:
         with ctx.scope():
             names = asyncio.run(fetch_names())
-    except (CuteError, click.UsageError, TimeoutError, ValueError):
+    except CuteError, click.UsageError, TimeoutError, ValueError:
         return []
     return [name for name in names if name.startswith(incomplete)]
 
@@ -136,7 +137,7 @@ stream_argument = click.argument("stream", shell_complete=complete_stream_names)
 group_argument = click.argument("name", shell_complete=complete_group_names)
 
 
-def json_option(command: Callable[P, T]) -> Callable[P, T]:
+def json_option[**P, T](command: Callable[P, T]) -> Callable[P, T]:
     """Add `--json` to a command."""
     return click.option("as_json", "--json", is_flag=True, help="Print JSON.")(command)
 
@@ -153,9 +154,19 @@ strict_option = click.option(
     callback=lambda context, _, value: context.meta.update(strict=value),
     help="Fail if the result may lack records that a trim or retention has removed.",
 )
+consistency_option = click.option(
+    "--consistency",
+    type=click.Choice(["local", "linearizable"], case_sensitive=False),
+    default="linearizable",
+    show_default=True,
+    expose_value=False,
+    callback=lambda context, _, value: context.meta.update(consistency=value),
+    help="linearizable includes every record acknowledged before the command began, and needs a"
+    " majority. local shows what one node has.",
+)
 
 
-def async_command(command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
+def async_command[**P, T](command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     """Run an async command on an event loop of its own."""
 
     @wraps(command)
@@ -184,12 +195,12 @@ def command_name() -> str:
     return " ".join(["cute", *reversed(words)])
 
 
-def create_client(kind: Callable[..., C], server: str | None) -> C:
+def create_client[C: "Calls"](kind: Callable[..., C], server: str | None) -> C:
     """Return a client for the command's nodes. Raises click.UsageError for an invalid URL.
 
     A `kind` with only the calls that the command needs is faster to import.
     """
-    from ...client.internal import caller_of
+    from ...client.internal import caller_of, partial_results
 
     try:
         strict = click.get_current_context().meta.get("strict", False)
@@ -202,6 +213,7 @@ def create_client(kind: Callable[..., C], server: str | None) -> C:
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     caller_of(client).finish_slow_transfers()
+    partial_results(client).skips_gaps = bool(click.get_current_context().params.get("skip_gaps"))
     return client
 
 
@@ -217,21 +229,27 @@ def _warn_of_unfit_node(warned: set[str], node: str, reason: str) -> None:
 
 
 @asynccontextmanager
-async def responding_client(kind: Callable[..., C], server: str | None) -> AsyncIterator[C]:
+async def responding_client[C: "Calls"](
+    kind: Callable[..., C], server: str | None
+) -> AsyncIterator[C]:
     """Yield a client of class `kind` once a node has responded to it.
 
     Raises ClusterUnreachable if none responds within 5 s, click.UsageError for an invalid URL.
     """
     from ...client.errors import OffsetTrimmed, Unavailable
     from ...client.internal import caller_of
+    from ...common.health.status import is_awaiting_voters
 
     context = click.get_current_context()
     if context.meta.get("strict") and context.params.get("skip_gaps"):
         raise click.UsageError("--strict and --skip-gaps exclude each other")
     async with create_client(kind, server) as client:
         caller_of(client).on_unfit_read = partial(_warn_of_unfit_node, set())
+        awaits_voters = False
         with suppress(Unavailable):  # a node responded; it may become available during retries
-            await client.cluster(timeout=FIRST_CONTACT_S)
+            awaits_voters = is_awaiting_voters(await client.cluster(timeout=FIRST_CONTACT_S))
+        if (consistency := context.meta.get("consistency")) is not None:
+            await _apply_consistency(client, consistency, awaits_voters=awaits_voters)
         try:
             yield client
         except (TypeError, ValueError) as error:
@@ -240,6 +258,46 @@ async def responding_client(kind: Callable[..., C], server: str | None) -> Async
             if "skip_gaps" in context.params and not context.meta.get("strict"):
                 error.add_note(SKIP_GAPS_HINT)
             raise
+
+
+async def _apply_consistency(client: Calls, consistency: str, *, awaits_voters: bool) -> None:
+    """Make all reads of the command follow `--consistency`, with one confirmation at most.
+
+    A cluster that `awaits_voters` would give that confirmation, so there each read asks for itself.
+    """
+    from ...client.errors import ClusterUnreachable, NoLeader, NotCaughtUp
+    from ...client.internal import require_latest_state, set_default_consistency
+
+    if consistency == "local" or awaits_voters:
+        set_default_consistency(client, consistency)
+        return
+    try:
+        await require_latest_state(client)
+    except (NoLeader, NotCaughtUp, ClusterUnreachable) as error:
+        error.add_note(LOCAL_HINT)
+        raise
+
+
+@asynccontextmanager
+async def describing_client[C: "Calls"](
+    kind: Callable[..., C], server: str | None
+) -> AsyncIterator[C]:
+    """Like `responding_client`, for descriptions that an operator also needs in an outage."""
+    async with responding_client(kind, server) as client:
+        await confirm_or_warn(client)
+        yield client
+
+
+async def confirm_or_warn(client: Calls) -> None:
+    """Make later reads include every acknowledged write, or warn that no leader confirms that."""
+    from ...client.errors import ClusterUnreachable, Unavailable
+    from ...client.internal import caller_of, require_latest_state
+
+    try:
+        await require_latest_state(client, CONFIRMATION_S)
+    except Unavailable, ClusterUnreachable:
+        click.echo("warning: the data may be old: no leader has confirmed it", err=True)
+        caller_of(client).on_unfit_read = None
 
 
 def _pattern_hint(error: Exception) -> str | None:

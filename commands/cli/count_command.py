@@ -23,6 +23,7 @@ from ...common.where import parse_literal
 from .connect import (
     async_command,
     connected_client,
+    consistency_option,
     is_pattern,
     json_option,
     server_option,
@@ -43,7 +44,6 @@ from .global_order.log import warn_of_unmatched_patterns
 from .line_format import LEVEL_COLORS, filter_literal
 from .option_types import Position, PositionType
 from .output import DIM, ColoredText, Paint, colorizer, escape_controls, print_json
-from .read_command import consistency_option
 
 _MISSING: Final = "-"
 _OTHER: Final = "(other)"
@@ -114,7 +114,6 @@ async def count(
     ignore_case: bool,
     step_ms: int | None,
     by: str | None,
-    consistency: str,
     as_json: bool,
     server: str | None,
 ) -> None:
@@ -136,7 +135,7 @@ async def count(
         warn_of_scanned(groups)
         if is_pattern(stream):
             await warn_of_unmatched_patterns(client, stream)
-        counts = await client.count(stream, step=step_ms, by=by, consistency=consistency, **options)
+        counts = await client.count(stream, step=step_ms, by=by, **options)
         if not counts.entries:
             await explain_no_match(client, stream, groups, options)
         elif by is not None and all(each.is_missing for each in counts.entries):

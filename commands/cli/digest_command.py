@@ -16,6 +16,7 @@ from ...client.digests import (
     failure_of,
     warnings_of,
 )
+from ...client.partitions import stored_name
 from ...common.moments import moment_text
 from ...common.plain_text import read_plain
 from ...common.units import MiB
@@ -86,7 +87,7 @@ def _read_digest(path: str, name: str) -> StreamDigest:
         kept = msgspec.json.decode(read_plain(path, _FILE_BYTES_MAX), type=StreamDigest)
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise click.UsageError(f"{path} is not a digest of format 1: {error}") from error
-    if kept.stream != name:
+    if kept.stream != stored_name(name):
         raise click.UsageError(f"{path} is a digest of {kept.stream!r:.300}, not of {name!r}")
     return kept
 

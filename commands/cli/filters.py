@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import click
 
@@ -27,8 +27,6 @@ from ...common.where import (
 )
 from .option_types import Position
 from .output import escape_controls
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 Filters: TypeAlias = Mapping[str, Any]
 """The client's options that select records; empty to select all."""
@@ -90,7 +88,7 @@ _OPTIONS = (
 )
 
 
-def filter_options(command: F) -> F:
+def filter_options[F: Callable[..., Any]](command: F) -> F:
     """Add `--level`, `--text`, `--contains`, `--excludes` and `-i` to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
@@ -199,7 +197,7 @@ async def explain_no_match(
         click.echo("cute: the range is empty: --from is not before --to", err=True)
     text = filters.get("contains")
     if partial_results(client).has_warned:  # the removed records explain it better than a guess
-        options |= {"of_types": False, "of_levels": False}
+        options |= {"of_levels": False}
     for hint in filter_hints(groups, level, text, sample, is_shell=True, **options):
         if not hint.always:
             click.echo(escape_controls(f"cute: {hint.text}"), err=True)

@@ -3,31 +3,43 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
-from ...client.errors import CuteError, LeaseLost, OutcomeUnknown, UnknownStream
+from ...client.arguments import checked_position
+from ...client.errors import (
+    CuteError,
+    Gap,
+    InvalidRequest,
+    LeaseLost,
+    OutcomeUnknown,
+    UnknownStream,
+)
 from ...client.internal import partial_results, require_latest_state
-from ...client.partitions import silence_partition_warning
+from ...client.partitions import topic_name
 from ...common.moments import END_MS
-from ..admin.calls import Checks, Effort, advisory, map_concurrently
+from ..admin.calls import Checks, Effort, Outcome, advisory, map_concurrently
 from ..admin.group_moves import (
     CommitCheck,
     MovePlan,
     apply_move,
     check_commit,
-    kafka_conflict,
     offset_at,
     plan_move,
     plan_move_to_time,
 )
 from ..admin.mistaken_names import find_group
+from ..admin.new_positions import plan_continuation
+from ..admin.selection import is_topic, require_partition
 from .changes import (
-    advice_on_partitions,
+    advised_command,
+    advising_partition,
     dry_run_option,
     failure_fields,
     print_note,
@@ -44,7 +56,7 @@ from .connect import (
     server_option,
 )
 from .global_order.log import index_before_last, warn_of_unmatched_patterns
-from .loss_warnings import note_unchecked
+from .loss_warnings import GROUPS_SHOWN, note_unchecked
 from .move_warnings import warn_of_move
 from .option_types import Position, PositionType
 from .output import print_json, print_result, print_table
@@ -66,8 +78,9 @@ class NegativeArgumentCommand(click.Command):
 @click.command(
     cls=NegativeArgumentCommand,
     epilog="Examples: cute group commit billing orders 17        "
-    "cute group commit billing orders earliest --all        "
-    "cute group commit billing -1h --all --dry-run",
+    "cute group commit billing orders earliest        "
+    "cute group commit billing -1h --all --dry-run        "
+    "cute group commit billing '@orders,returns' --continue",
 )
 @group_argument
 @click.argument("stream", metavar="[STREAM]", shell_complete=complete_stream_names)
@@ -76,8 +89,22 @@ class NegativeArgumentCommand(click.Command):
     "is_all",
     "--all",
     is_flag=True,
-    help="Cover all partitions of STREAM, or without STREAM all of the group's positions. Takes a"
-    " time, earliest or latest, and prints the old offsets.",
+    help="Without STREAM, cover all of the group's positions. Takes a time, earliest or latest,"
+    " and prints the old offsets.",
+)
+@click.option(
+    "is_continuing",
+    "--continue",
+    is_flag=True,
+    help="Create the position STREAM, such as a new pattern, at the point that the group has"
+    " reached under its other positions.",
+)
+@click.option(
+    "is_starting_over",
+    "--start-over",
+    is_flag=True,
+    help="Create the position STREAM at the first record, so that the group repeats the work of"
+    " its other positions.",
 )
 @dry_run_option
 @click.option("--lease", type=click.IntRange(min=0), help="Number of the currently held lease.")
@@ -89,6 +116,8 @@ async def commit(
     stream: str,
     position: Position | None,
     is_all: bool,
+    is_continuing: bool,
+    is_starting_over: bool,
     is_dry: bool,
     lease: int | None,
     server: str | None,
@@ -99,26 +128,29 @@ async def commit(
     The position is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest
     or latest. In the global order, such as '@orders-*', a number is the last processed Raft index.
 
+    On a topic, a time covers all partitions. An offset belongs to one, such as orders@0.
+
     A time can also move a group forward, past unread records and open jobs. The command then
     warns, and prints the commit that returns to them.
 
-    Stop the group's consumers first. A lease prevents the move, and a running Kafka member
-    overwrites it. With --all, nothing is moved in either case.
+    Stop the group's consumers first. Beside a lease or a Kafka member, nothing is moved.
 
-    A time and earliest refer to the records that the nodes retain. To replay history too, commit 0.
+    A time is refused if a trim has removed records since. earliest means the records that the nodes
+    retain. To replay history too, commit 0.
     """
+    if is_continuing or is_starting_over:
+        _check_one_target(position, is_all, lease is not None, is_continuing, is_starting_over)
+        async with connected_client(server) as client:
+            plan = await _plan_new_position(client, name, stream, is_continuing=is_continuing)
+            return await _create_position(client, plan, is_dry=is_dry, as_json=as_json)
     scope = None if position is None else stream
-    if position is None:
-        if not is_all:
-            raise click.UsageError("expected STREAM and OFFSET|TIME, or a TIME with --all")
-        position = PositionType().convert(stream, None, click.get_current_context())
-    if is_all and position.timestamp is None:
-        raise click.UsageError(f"--all: expected a time, earliest or latest, got {position.offset}")
+    position = _checked_target(stream, position, is_all=is_all)
     if lease is not None and (is_all or is_dry):
         raise click.UsageError("--lease cannot be used with --all or --dry-run")
     async with connected_client(server) as client, _hinting_at_swap(client, name, stream):
         if scope is not None and scope.startswith("@"):
             await warn_of_unmatched_patterns(client, scope[1:])
+        is_all = is_all or await _covers_topic(client, name, stream, position, lease)
         try:
             if not (is_all or is_dry):
                 await _commit_one(client, name, stream, position, lease, as_json=as_json)
@@ -127,11 +159,12 @@ async def commit(
                 plan = await plan_move_to_time(client, name, scope, position.timestamp or 0)
             else:
                 await require_latest_state(client)
-                silence_partition_warning(stream)  # the preview has a note of its own
                 offset = await _resolve_offset(client, stream, position)
                 plan = await plan_move(client, name, {stream: offset})
+            has_position = any(move.old_offset is not None for move in plan.moves)
+            _require_effect(name, stream, plan.unmoved_patterns, has_position=has_position)
             await map_concurrently(
-                lambda move: _warn_of_skipped_history(client, move.stream, move.offset, position),
+                lambda move: _check_removed_records(client, move.stream, move.offset, position),
                 plan.moves,
             )
             if is_dry:
@@ -150,6 +183,77 @@ async def commit(
     return code
 
 
+def _check_one_target(*options: object) -> None:
+    if sum(map(bool, options)) > 1:
+        raise click.UsageError(
+            "--continue and --start-over each replace OFFSET|TIME, and take no --all or --lease"
+        )
+
+
+def _checked_target(stream: str, position: Position | None, *, is_all: bool) -> Position:
+    """Return the position to move to; with --all, it may have been given in place of STREAM."""
+    if position is None:
+        if not is_all:
+            raise click.UsageError("expected STREAM and OFFSET|TIME, or a TIME with --all")
+        position = PositionType().convert(stream, None, click.get_current_context())
+    if is_all and position.timestamp is None:
+        raise click.UsageError(f"--all: expected a time, earliest or latest, got {position.offset}")
+    return position
+
+
+async def _plan_new_position(
+    client: AsyncClient, group: str, stream: str, *, is_continuing: bool
+) -> MovePlan:
+    target = checked_position(stream)
+    if not is_continuing:
+        return await plan_move_to_time(client, group, target, 0)
+    continuation = await plan_continuation(client, group, target)
+    for name in continuation.skipped_streams[:GROUPS_SHOWN]:
+        print_note(f"{name} is new to {group}, which gets none of its records before this position")
+    return continuation.plan
+
+
+async def _create_position(
+    client: AsyncClient, plan: MovePlan, *, is_dry: bool, as_json: bool
+) -> int:
+    plan.check()
+    outcome = Outcome() if is_dry else await apply_move(client, plan)
+    if as_json:
+        print_json(_plan_fields(plan) | failure_fields(outcome))
+    else:
+        _print_moves(plan)
+    return report_failures(outcome, "moved")
+
+
+def _require_effect(group: str, stream: str, patterns: list[str], *, has_position: bool) -> None:
+    """Refuse a move in a stream that the group reads only through `patterns`."""
+    if patterns and not has_position:
+        command = advised_command("group commit", [group, stream])
+        raise InvalidRequest(
+            f"{group} was not moved: it reads {stream} under its position {patterns[0]}, so give"
+            f" {shlex.quote(patterns[0])} as the stream. For a new position in {stream}, run"
+            f" `{command}` with --continue or --start-over"
+        )
+
+
+async def _covers_topic(
+    client: AsyncClient, group: str, stream: str, position: Position, lease: int | None
+) -> bool:
+    """Return whether the move is one of a whole topic. Raises PartitionRequired if it cannot be."""
+    if position.timestamp is not None and lease is None:
+        return await is_topic(client, stream)
+    with advising_partition(partial(_offset_advice, group, position)):
+        await require_partition(client, stream)
+    return False
+
+
+def _offset_advice(group: str, position: Position, partition: str) -> str:
+    if position.offset is None:
+        return f"a lease is on one partition, such as {partition}"
+    command = advised_command("group commit", [group, partition, str(position.offset)])
+    return f"a time, earliest or latest covers all partitions. For the first: {command}"
+
+
 @asynccontextmanager
 async def _hinting_at_swap(client: AsyncClient, name: str, stream: str) -> AsyncIterator[None]:
     """Add a hint if the missing `stream` is a group, and `name` one of that group's streams."""
@@ -157,7 +261,9 @@ async def _hinting_at_swap(client: AsyncClient, name: str, stream: str) -> Async
         yield
     except UnknownStream as error:
         group = await find_group(client, stream) if error.facts.get("stream") == stream else None
-        if group is not None and any(each.stream == name for each in group.streams):
+        if group is not None and any(
+            topic_name(each.stream) == topic_name(name) for each in group.streams
+        ):
             error.add_note(Hint(f"{stream} is a group: expected the group first, then the stream"))
         raise
 
@@ -176,15 +282,17 @@ async def _commit_one(
     if lease is None:
         is_to_time = position.timestamp is not None
         checked = await advisory(check_commit(client, name, stream, is_to_time=is_to_time))
-    with advice_on_partitions(_partitions_advice(stream, position)):
-        offset = await _resolve_offset(client, stream, position)
-        try:
-            receipt = await client.commit_offset(name, stream, offset, lease=lease)
-        except OutcomeUnknown:
-            if checked is not None:  # a second attempt may no longer find the old offset
-                _warn_of_commit(name, checked, offset, position)
-            raise
-    await _warn_of_skipped_history(client, stream, offset, position)
+    if checked is not None:
+        has_position = checked.origin is not None and checked.origin.old_offset is not None
+        _require_effect(name, stream, checked.unmoved_patterns, has_position=has_position)
+    offset = await _resolve_offset(client, stream, position)
+    await _check_removed_records(client, stream, offset, position)
+    try:
+        receipt = await client.commit_offset(name, stream, offset, lease=lease)
+    except OutcomeUnknown:
+        if checked is not None:  # a second attempt may no longer find the old offset
+            _warn_of_commit(name, checked, offset, position)
+        raise
     text = f"at offset {receipt.offset} of {stream}, {receipt.lag} behind"
     if stream.startswith("@"):
         text = f"after index {receipt.offset} of {stream}, lag {receipt.lag} in Raft entries"
@@ -194,24 +302,11 @@ async def _commit_one(
             print_note(f"created the new group {name}")
         _warn_of_commit(name, checked, offset, position)
     elif lease is None:
-        print_note(
-            f"could not check whether {name} skips unread records, or has Kafka members, which"
-            " would undo this"
-        )
-
-
-def _partitions_advice(stream: str, position: Position) -> str:
-    if position.timestamp is not None:
-        return "to move the group in all partitions, add --all"
-    return (
-        f"each partition has its own offsets: to move another one, name it, such as {stream}@1."
-        " --all is only for a time, earliest or latest"
-    )
+        print_note(f"could not check whether {name} skips unread records")
 
 
 def _warn_of_commit(group: str, checked: CommitCheck, offset: int, position: Position) -> None:
     warn_of_move(group, checked.moves_to(offset), checked.unmoved_patterns, position)
-    _warn_of_members(checked.kafka_conflict)
 
 
 async def _commit_all(
@@ -227,9 +322,6 @@ async def _commit_all(
     if plan.is_new and outcome.done:
         print_note(f"created the new group {plan.group}")
     _warn_of_uncovered(plan)
-    # A member may have joined since the plan was made.
-    consumed = [move.stream for move in plan.moves if move.old_offset is not None]
-    _warn_of_members(await advisory(kafka_conflict(client, plan.group, consumed)))
     return report_failures(outcome, "moved")
 
 
@@ -260,12 +352,7 @@ def _print_moves(plan: MovePlan) -> None:
 
 def _warn_of_uncovered(plan: MovePlan) -> None:
     for stream in plan.uncovered:
-        print_note(f"this covers only some partitions of {stream}; for all, name it with --all")
-
-
-def _warn_of_members(conflict: str | None) -> None:
-    if conflict is not None:
-        print_note(f"warning: {conflict}; {STOP_CONSUMERS_HINT}")
+        print_note(f"this covers only some partitions of {stream}; to cover all, name it")
 
 
 async def _resolve_offset(client: AsyncClient, stream: str, position: Position) -> int:
@@ -281,16 +368,19 @@ async def _resolve_offset(client: AsyncClient, stream: str, position: Position) 
     return (page.records[0].offset or 0) if page.records else page.high_watermark
 
 
-async def _warn_of_skipped_history(
+async def _check_removed_records(
     client: AsyncClient, stream: str, offset: int, position: Position
 ) -> None:
-    """Warn if a group that was moved to a time misses records of that time that were removed."""
+    """Raise InvalidRequest if a trim has removed records of the time that a group moves to.
+
+    The start `earliest`, and records that retention has removed, get at most a warning.
+    """
     since = position.timestamp
     if not offset or since is None or since >= END_MS:
         return
     advice = "commit the offset 0 instead, and consume with HistoryClient"
     results = partial_results(client)
-    with suppress(CuteError):  # a warning must not fail the command
+    try:
         if stream.startswith("@"):
             page = await client.read_log_page(stream[1:], limit=1)
             await results.check(stream[1:], page.trimmed, (since, None), advice)
@@ -298,3 +388,9 @@ async def _warn_of_skipped_history(
         else:
             starts = {stream: (await client.stream(stream)).log_start_offset}
             await results.check(stream, starts, (since, None), advice)
+    except Gap as gap:
+        raise InvalidRequest(
+            f"the group was not moved, because {gap}. For the retained records, use earliest"
+        ) from gap
+    except CuteError:  # a token can move a group without the right to read
+        return

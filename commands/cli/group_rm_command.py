@@ -20,7 +20,7 @@ from .changes import confirm, dry_run_option, print_note, yes_option
 from .connect import async_command, group_argument, json_option, responding_client, server_option
 from .deletions import delete_all
 from .loss_warnings import GROUPS_SHOWN, note_unchecked, open_jobs_text
-from .option_types import span_ms
+from .option_types import removal_age_ms
 from .output import can_prompt, print_result
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class _Client(JobCalls, TokenCalls):
     "idle_ms",
     "--idle",
     metavar="TIME",
-    callback=span_ms,
+    callback=removal_age_ms,
     help="Only groups with no consumer and no commit for this long, such as 30d. A group with open"
     " jobs is kept, and named on stderr.",
 )

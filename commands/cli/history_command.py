@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable
 from dataclasses import asdict
@@ -15,12 +14,11 @@ from cute_logger.common.moments import moment_text
 from cute_logger.common.patterns import Patterns
 from cute_logger.common.units import approx_size, count_text
 
-from ...client.partitions import silence_partition_warning
 from ..backup.location import parse_location
 from ..history.catalog import COMMITS, Catalog, HistoryError, catalogs_in
 from .backup.options import report_errors
 from .connect import async_command, connected_client, json_option, server_option
-from .option_types import span_ms
+from .option_types import removal_age_ms, span_ms
 from .output import Counter, Size, Timestamp, print_json, print_table, progress
 
 if TYPE_CHECKING:
@@ -102,7 +100,6 @@ async def copy(
         async with connected_client(server) as client:
             sources = await prepare_sources(client, pattern, target, group)
             # Each partition is a source.
-            silence_partition_warning(*(source.name for source in sources))
             with progress("copied") as count_more:
                 for source in sources:
                     results.append(await _copy_partition(source, age_ms, may_diverge, count_more))
@@ -153,7 +150,7 @@ async def _copy_partition(
     if done.has_seconds:
         _warn(
             f"{source.name} has timestamps that look like seconds instead of milliseconds: trims"
-            " and expiry take those records to be from 1970"
+            " and reads by time take those records to be from 1970"
         )
     # What was removed before a generation's first copy is reported, but is no failure of this run.
     errors += [_gap_text(gap) for gap in done.gaps if gap[0] != done.began_at]
@@ -179,35 +176,23 @@ def _format_copy_result(result: dict[str, Any]) -> str:
     return f"{result['stream']}: {'; '.join(parts)}"
 
 
-def _expiry_age_ms(context: click.Context, option: click.Parameter, text: str) -> int | None:
-    """Parse an age, and warn if it is far shorter than it may look (a click callback)."""
-    age_ms = span_ms(context, option, text)
-    if age_ms and (found := re.fullmatch(r"[0-9._,]+ *(m?)", text.strip())):
-        unit = "minutes, not months" if found[1] else "milliseconds, not seconds"
-        cut_off = moment_text(_cut_off(age_ms))
-        _warn(f"--older-than {text} is in {unit}: records before {cut_off} expire")
-    return age_ms
-
-
-def _cut_off(age_ms: int) -> int:
-    return max(0, int(time.time() * 1000) - age_ms)
-
-
 @history.command(epilog="Example: cute history expire /mnt/history 'logs-*' --older-than 365d")
 @click.argument("location")
-@click.argument("pattern", default="*,_*")
+@click.argument("pattern")
 @click.option(
     "age_ms",
     "--older-than",
     metavar="AGE",
     required=True,
-    callback=_expiry_age_ms,
+    callback=removal_age_ms,
     help="Remove the files whose records all have timestamps of at least this age, such as 365d.",
 )
 @click.option("is_dry_run", "--dry-run", is_flag=True, help="Only show what would be removed.")
 @json_option
 def expire(location: str, pattern: str, age_ms: int, is_dry_run: bool, as_json: bool) -> None:
-    """Remove old files at LOCATION, of all streams or those that match PATTERN. Needs no cluster.
+    """Remove old files at LOCATION, of the streams that match PATTERN. Needs no cluster.
+
+    For all streams, including the system's, pass '*,_*'.
 
     The expiry is recorded, so that `verify`, trims and readers do not take it for a loss. The exit
     code is 1 if a stream's commits are missing or damaged; the other streams expire all the same.
@@ -215,7 +200,7 @@ def expire(location: str, pattern: str, age_ms: int, is_dry_run: bool, as_json: 
     require_extra()
     from ..history import expiring
 
-    before, results = _cut_off(age_ms), []
+    before, results = max(0, int(time.time() * 1000) - age_ms), []
     with report_errors():
         catalogs = _matching_catalogs(location, pattern)
         if not as_json:
@@ -223,7 +208,7 @@ def expire(location: str, pattern: str, age_ms: int, is_dry_run: bool, as_json: 
         for catalog in catalogs:
             results.append(done := expiring.ExpiryResult(catalog.name))
             try:
-                expiring.expire(catalog, before, done, is_dry_run=is_dry_run, warn=_warn)
+                expiring.expire(catalog, before, done, is_dry_run=is_dry_run)
             except HistoryError as error:
                 done.errors.append(f"not expired: {error}")
             if not as_json:
@@ -242,6 +227,8 @@ def _format_expiry_result(done: ExpiryResult, is_dry_run: bool) -> str:
         text += f"; {count_text(done.missing, 'old file')} already gone"
     if done.kept:
         text += f"; kept {count_text(done.kept, 'file')} with both old and younger records"
+    if done.misdated:
+        text += f"; kept {count_text(done.misdated, 'recent file')} with timestamps in seconds"
     return f"{done.stream}: {text}"
 
 
@@ -258,7 +245,7 @@ def _inventory_options(command: Callable[..., None]) -> Callable[..., None]:
         "expiry_ms",
         "--expire-after",
         metavar="AGE",
-        callback=span_ms,
+        callback=removal_age_ms,
         help="The age at which your lifecycle rule deletes files, such as 365d. Older files may be"
         " missing; none is deleted.",
     )(json_option(command))

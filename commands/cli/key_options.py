@@ -1,4 +1,4 @@
-"""The options that send records to the partitions of their keys."""
+"""The options about a topic's partitions that several commands share."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from typing import get_args
 
 import click
 
-from ...client.partitions import Partitioner
+from ...common.partitioners import Partitioner
 
-by_key_option = click.option(
-    "is_by_key",
-    "--by-key",
+all_partitions_option = click.option(
+    "--all-partitions",
     is_flag=True,
-    help="Send each record to its key's partition, not to the first; see --partitioner.",
+    expose_value=False,
+    help="Has no effect: a topic's name covers all partitions.",
 )
 partitioner_option = click.option(
     "--partitioner",
     type=click.Choice(get_args(Partitioner), case_sensitive=False),
-    help="The hash of --by-key: murmur2 as in Kafka's Java client (the default), or crc32 as in"
-    " librdkafka, confluent-kafka and kcat.",
+    help="Hash keys with this in place of the topic's setting: murmur2 as in Kafka's Java client,"
+    " crc32 as in librdkafka and kcat, or fnv1a as in Sarama.",
 )

@@ -127,12 +127,12 @@ def _is_time(field: TermLiteral, ms: int) -> bool:
         if field.is_text:
             return abs(datetime.fromisoformat(field.text).timestamp() - ms / 1000) <= _SAME_TIME_S
         return any(abs(float(field.text) / unit - ms / 1000) <= _SAME_TIME_S for unit in (1, 1000))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return False
 
 
 def _time_text(ms: int) -> str:
     try:
         return f"{datetime.fromtimestamp(ms // 1000).isoformat(' ')}.{ms % 1000:03}"
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{ms} ms"  # after the year 9999

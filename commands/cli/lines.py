@@ -52,7 +52,7 @@ async def read_lines(
     forms: list[str] | None = None,
     has_pauses: bool = False,
     bytes_max: int = LINE_BYTES_MAX,
-) -> AsyncGenerator[list[bytes], None]:
+) -> AsyncGenerator[list[bytes]]:
     """Yield the lines of the descriptor `file` without their newline, as they arrive.
 
     Only b"\\n" ends a line; an unterminated last line also counts. Unless `is_raw`, the input is
@@ -80,9 +80,7 @@ async def read_lines(
         yield [last]
 
 
-async def _read_chunks(
-    file: int, is_raw: bool, forms: list[str] | None
-) -> AsyncGenerator[bytes, None]:
+async def _read_chunks(file: int, is_raw: bool, forms: list[str] | None) -> AsyncGenerator[bytes]:
     """Yield the chunks that a thread reads, at most a few ahead, and b"" when a pause begins.
 
     The thread is a daemon on the bare descriptor: an interrupt must not wait for a pipe's writer.
@@ -103,7 +101,7 @@ async def _read_chunks(
             put = chunks.put(chunk)
             try:
                 asyncio.run_coroutine_threadsafe(put, loop).result()
-            except (RuntimeError, concurrent.futures.CancelledError):
+            except RuntimeError, concurrent.futures.CancelledError:
                 put.close()
                 return  # the loop has ended before the input
 

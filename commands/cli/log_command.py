@@ -15,9 +15,8 @@ from ...client import Record
 from ...common.headers import from_stored
 from ...replication.engine.fenced_folder import fence_of
 from ...replication.streams.inspection.dump import Dump, Row, Selection, UnknownName
-from ...replication.streams.inspection.export import Export
+from ...replication.streams.inspection.export import Export, ExportedRecord
 from ...replication.streams.inspection.verification import Verification
-from ...storage.batches.record import StoredRecord
 from ...storage.errors import FolderLocked, StorageError
 from ...storage.inspection.findings import Finding
 from ...storage.inspection.stopped_folder import StoppedFolder
@@ -99,25 +98,34 @@ def export(path: str, stream: str, unshared: bool) -> None:
     """Print a stream from the stopped node's data folder DIR as JSON Lines.
 
     `cute import` accepts the output. It includes the last records, which may exist on no other
-    node.
+    node. A topic's partitions are merged in commit order, through a compressed file under $TMPDIR.
     """
     with _open_folder(path) as folder:
         exported = 0
         fence = fence_of(folder) if unshared else None
         try:
-            for partition, record in Export(folder).records(stream, fence):
+            for record in Export(folder).records(stream, fence):
                 exported += 1
-                sys.stdout.buffer.write(exported_line(record, partition))
+                sys.stdout.buffer.write(exported_line(record))
         except UnknownName as error:
             raise click.ClickException(str(error)) from error
     sys.stdout.buffer.flush()
     report_file(exported)
 
 
-def exported_line(record: StoredRecord, partition: str | None) -> bytes:
+def exported_line(exported: ExportedRecord) -> bytes:
     """Return a stored record as a line of `cute export`."""
-    offset, timestamp, key, value, headers = astuple(record)
-    return FORMATS["json"]([Record(value, key, from_stored(headers), timestamp, offset)], partition)
+    offset, timestamp, key, value, headers = astuple(exported.record)
+    record = Record(
+        value,
+        key,
+        from_stored(headers),
+        timestamp,
+        offset,
+        stream=exported.partition,
+        index=exported.raft_index,
+    )
+    return FORMATS["json"]([record])
 
 
 @log.command(epilog="Example: cute log verify cute-data/n1/data")

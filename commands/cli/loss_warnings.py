@@ -21,12 +21,8 @@ GROUPS_SHOWN: Final = 50
 
 def note_cut_off(timestamp: int) -> None:
     """Print a time as a date and as an age, so that a wrong unit or year stands out."""
-    age_ms = time.time_ns() // 1_000_000 - timestamp
-    cut_off = f"the cut-off is {moment_text(timestamp)}"
-    if age_ms >= 0:
-        print_note(f"{cut_off}, {approx_duration(age_ms)} ago")
-    else:
-        print_note(f"warning: {cut_off}, {approx_duration(-age_ms)} in the future")
+    age_ms = max(0, time.time_ns() // 1_000_000 - timestamp)
+    print_note(f"the cut-off is {moment_text(timestamp)}, {approx_duration(age_ms)} ago")
 
 
 def warn_of_losses(losses: Mapping[str, Loss]) -> None:
@@ -44,6 +40,11 @@ def warn_of_consequences(name: str, loss: Loss) -> None:
     texts += _group_texts(loss.open_jobs, _jobs_text)
     if loss.dead_letters:
         texts.append(f"up to {count_text(loss.dead_letters, 'open dead letter')} will be lost")
+    texts += [
+        f"its jobs have {count_text(count, 'open dead letter')} in {stream}, with copies of the"
+        " records that this does not remove"
+        for stream, count in Counter(loss.letters_elsewhere).most_common(GROUPS_SHOWN)
+    ]
     for text in texts:
         print_note(f"warning: {name}: {text}")
 

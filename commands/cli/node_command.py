@@ -27,8 +27,8 @@ _ENCRYPTION: Final = "cryptography.fernet"
 _THREAD_STACK_BYTES: Final = 8 << 20
 """Stack size of a node's threads, which is address space until it is used.
 
-Python 3.12 and 3.13 let a decoder nest 10,000 levels, over 3 MiB, however small the stack is. The
-default may be less: 2 MiB under `ulimit -s unlimited`.
+A decoder nests as deep as its stack allows, so with the default, nodes would accept different
+bodies: that is only 2 MiB under `ulimit -s unlimited`.
 """
 _EXAMPLE = """\b
 Example: the first of three nodes on one machine:
@@ -267,7 +267,7 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig], notes: Sequence[str
 
     configure_logging(config.log_level, config.log_format)
     for note in notes:
-        logging.getLogger("cute_logger.node").warning(note)
+        logging.getLogger(__name__).warning(note)
     # A log write completes on a thread, which needs the GIL three times, and would wait for
     # 5 ms each time while the event loop is busy.
     sys.setswitchinterval(0.001)

@@ -13,7 +13,13 @@ import click
 from cute_logger.node.setting_values import parse_path
 
 from ...common.moments import LocalTimeMode, looks_like_seconds, moment_text, parse_position
-from ...common.units import DURATIONS, parse_period_ms, parse_size, parse_span_ms
+from ...common.units import (
+    DURATIONS,
+    check_not_months,
+    parse_period_ms,
+    parse_size,
+    parse_span_ms,
+)
 
 if TYPE_CHECKING:
     from click import ParamType as ParamType
@@ -124,6 +130,20 @@ def span_ms(_: click.Context, __: click.Parameter, value: str | None) -> int | N
     """
     try:
         return None if value is None else parse_period_ms(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+
+
+def removal_age_ms(_: click.Context, __: click.Parameter, value: str | None) -> int | None:
+    """Parse the age at which something is removed, in ms (a click callback).
+
+    A bare number and `12m` are refused, because each may be far shorter than its writer means.
+    """
+    if value is None:
+        return None
+    try:
+        check_not_months(value)
+        return parse_span_ms(value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
 

@@ -24,13 +24,13 @@ from ...client import (
 from ...common.written_dates import DateOrder
 from ...replication.model.partitions import base_stream_name
 from ..admin.calls import advisory
-from ..admin.keys import KeyRouter, Records, router_for
+from ..admin.keys import KeyRouter, Records, split_records
 from ..admin.tombstones import compaction_caveat, partitions_with_value, tombstone_caveats
 from ..platforms.console import END_OF_INPUT_KEYS
 from ..platforms.paths import with_slashes
-from .changes import advice_on_partitions, advised_command, print_note
+from .changes import advised_command, advising_partition, print_note
 from .connect import async_command, connected_client, json_option, server_option, stream_argument
-from .key_options import by_key_option, partitioner_option
+from .key_options import partitioner_option
 from .lines import open_input, read_lines
 from .option_types import LocalPath
 from .output import Counter, progress
@@ -45,15 +45,13 @@ from .produce_plan import (
 from .produce_totals import ProduceTotals
 from .transfer.fields import FieldExtractor
 from .transfer.line_records import LineRecords
-from .transfer.rows import encoding_option, open_rows, rows_option
+from .transfer.rows import format_options, open_rows, rows_option
 
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 """Maximum input size for one atomic batch; the cluster's own limit is lower."""
 _CREATE_EMPTY_S = 5.0
 _UNFLUSHED_BYTES_MAX = 16 * 1024 * 1024
 """Bound on the input that the producers of several partitions hold together."""
-_KEY_ADVICE = "to send each key to its partition, use --by-key"
-_TOMBSTONE_ADVICE = "to delete the key in every partition, use --all-partitions"
 _DATA_FILE = re.compile(
     r"""[^\s.]\.(?:[ct]sv|(?:nd)?json|jsonl(?:ines)?|txt|log|xml|ya?ml|xlsx?|parquet|avro
                  |gz|zst|bz2|xz|lz4|zip)(?:\.\d+|\*)?$""",
@@ -89,8 +87,8 @@ def _value_advice(text: str) -> str:
 
 @click.command(
     epilog="Examples: cute produce orders two apples        printf 'a\\nb\\n' | cute produce orders"
-    "        cute produce clicks --key c7 --by-key --header shop=north --value hello"
-    "        cute produce flags --key maintenance --tombstone --all-partitions"
+    "        cute produce clicks --key c7 --header shop=north --value hello"
+    "        cute produce flags --key maintenance --tombstone"
 )
 @stream_argument
 @click.argument("file", type=_PathOrText(dir_okay=False, allow_dash=True), default="-")
@@ -121,7 +119,12 @@ def _value_advice(text: str) -> str:
     is_flag=True,
     help="With --tombstone: search every partition, and delete the key wherever it has a value.",
 )
-@by_key_option
+@click.option(
+    "is_by_key",
+    "--by-key",
+    is_flag=True,
+    help="Send keys to their partitions also with --if-offset, and during a cluster's upgrade.",
+)
 @partitioner_option
 @click.option(
     "--key-sep",
@@ -135,7 +138,7 @@ def _value_advice(text: str) -> str:
     help="Keep every byte: gzip, UTF-16, a byte-order mark, Windows line ends.",
 )
 @rows_option
-@encoding_option
+@format_options
 @click.option(
     "--key-field", metavar="NAME", help="Take the key from this field of each JSON line or row."
 )
@@ -177,6 +180,9 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
     Input can be gzipped or UTF-16, and can have a byte-order mark or Windows line ends. These are
     decoded or removed, with a note on stderr; --raw keeps every byte.
 
+    On a topic, each record goes to the partition of its key, and one without a key to the first.
+    The name of a partition, such as orders@0, sends all records there.
+
     Prints the count and the first and last offset of the acknowledged records. If they are
     in several partitions, only --json has their offsets.
     """
@@ -191,11 +197,14 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
         if options.all_partitions:
             await _delete_everywhere(client, plan, tally, as_json=as_json)
             return
-        router = KeyRouter([stream])
-        if options.is_by_key:
-            router = await router_for(client, stream, plan.key, options.partitioner or "murmur2")
+        router = KeyRouter(
+            client,
+            stream,
+            has_keys=options.has_keys,
+            is_by_key=options.chooses_partitions,
+            partitioner=options.partitioner,
+        )
         with (
-            advice_on_partitions(_TOMBSTONE_ADVICE if options.is_tombstone else _KEY_ADVICE),
             _open_records(options, plan, texts) as portions,
             progress("produced") as count_more,
         ):
@@ -211,7 +220,8 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
             raise tally.failure
         if options.is_tombstone and plan.key is not None:
             advice = _deletion_advice(base_stream_name(stream), os.fsdecode(plan.key))
-            for caveat in await tombstone_caveats(client, router.partitions[0], plan.key, advice):
+            (partition,) = tally.partitions
+            for caveat in await tombstone_caveats(client, partition, plan.key, advice):
                 print_note(caveat)
 
 
@@ -233,7 +243,8 @@ async def _delete_everywhere(
     try:
         with progress("produced") as count_more:
             for name in partitions:
-                await _append(client, plan, KeyRouter([name]), _tombstone(plan), tally, count_more)
+                router = KeyRouter(client, name, has_keys=False)
+                await _append(client, plan, router, _tombstone(plan), tally, count_more)
                 if tally.failure is not None:
                     raise tally.failure
     finally:
@@ -257,7 +268,7 @@ class _Portion(NamedTuple):
 @contextmanager
 def _open_records(
     options: ProduceOptions, plan: ProducePlan, texts: Sequence[str]
-) -> Iterator[AsyncGenerator[_Portion, None]]:
+) -> Iterator[AsyncGenerator[_Portion]]:
     """Open the input, and yield its records in portions."""
     if options.is_tombstone:
         yield _tombstone(plan)
@@ -282,13 +293,13 @@ def _open_records(
         yield _convert(lines, converter, is_atomic=isinstance(plan.appends, AtomicAppend))
 
 
-async def _tombstone(plan: ProducePlan) -> AsyncGenerator[_Portion, None]:
+async def _tombstone(plan: ProducePlan) -> AsyncGenerator[_Portion]:
     yield _Portion([Record(None, plan.key, plan.headers)], 0)
 
 
 async def _convert(
-    lines: AsyncGenerator[list[bytes], None], converter: LineRecords, *, is_atomic: bool
-) -> AsyncGenerator[_Portion, None]:
+    lines: AsyncGenerator[list[bytes]], converter: LineRecords, *, is_atomic: bool
+) -> AsyncGenerator[_Portion]:
     """Yield the records of the lines; with `is_atomic`, as one portion."""
 
     def portion_of(batch: list[bytes]) -> _Portion:
@@ -316,15 +327,15 @@ def _argument_texts(options: ProduceOptions, note: Callable[[str], None]) -> Seq
 @contextmanager
 def _open_lines(
     options: ProduceOptions, texts: Sequence[str], fields: FieldExtractor | None, forms: list[str]
-) -> Iterator[AsyncGenerator[list[bytes], None]]:
+) -> Iterator[AsyncGenerator[list[bytes]]]:
     """Open the input, and yield its lines in portions. `forms` gets the names of its encodings."""
     if texts:
         yield _argument_lines(texts)
         return
-    check = None if fields is None else fields.record_of
     with (
+        fields.checking_rows() if fields and options.is_rows else nullcontext() as check,
         open_input(options.file) as descriptor,
-        open_rows(descriptor, check, encoding=options.encoding)
+        open_rows(descriptor, check, encoding=options.encoding, layout=options.layout)
         if options.is_rows
         else nullcontext(descriptor) as source,
     ):
@@ -364,11 +375,11 @@ def argument_text(
 def _is_json_document(text: str) -> bool:
     try:
         return isinstance(json.loads(text), dict | list)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 
-async def _argument_lines(texts: Sequence[str]) -> AsyncGenerator[list[bytes], None]:
+async def _argument_lines(texts: Sequence[str]) -> AsyncGenerator[list[bytes]]:
     yield [*map(os.fsencode, texts)]
 
 
@@ -382,16 +393,20 @@ async def _append(
 ) -> None:
     """Append the records as planned, and add the outcomes to `tally`."""
     if isinstance(plan.appends, AtomicAppend):
-        (partition,) = router.partitions
-        receipt = await client.produce(
-            partition,
-            (await anext(portions)).records,
-            if_offset=plan.appends.if_offset,
-            idempotency_key=plan.appends.idempotency_key,
-            compression=plan.compression,
-            create=plan.create,
-        )
-        tally.add(partition, range(receipt.first_offset, receipt.last_offset + 1))
+        records = (await anext(portions)).records
+        name = tally.stream  # nodes route it, and find a retry in any partition
+        if router.is_by_key:
+            name = (await router.route()).partition_for(plan.key)
+        with advising_partition(_atomic_advice):
+            receipt = await client.produce(
+                name,
+                records,
+                if_offset=plan.appends.if_offset,
+                idempotency_key=plan.appends.idempotency_key,
+                compression=plan.compression,
+                create=plan.create,
+            )
+        tally.add(receipt.stream, range(receipt.first_offset, receipt.last_offset + 1))
     else:
         new_producer = partial(
             client.producer,
@@ -402,6 +417,13 @@ async def _append(
         await _append_each(new_producer, router, portions, tally, count_more)
         if plan.create and not tally.count and tally.failure is None:
             await _create_empty(client, tally.stream)
+
+
+def _atomic_advice(partition: str) -> str:
+    return (
+        "--if-offset and --idempotency-key append one batch to one partition: name it, as in"
+        f" `cute produce {partition}`"
+    )
 
 
 async def _create_empty(client: AsyncClient, stream: str) -> None:
@@ -427,9 +449,8 @@ async def _append_each(
     unflushed_bytes = 0
     async with AsyncExitStack() as stack:
         stack.callback(tally.collect)
-        producers = {
-            name: await stack.enter_async_context(new_producer(name)) for name in router.partitions
-        }
+        producers: dict[str, BatchingProducer] = {}
+        route = None
 
         async def flush() -> None:
             for producer in producers.values():
@@ -437,7 +458,14 @@ async def _append_each(
             tally.collect()
 
         async for records, size in portions:
-            for name, batch in router.split(records).items():
+            previous, route = route, await router.route()
+            if previous not in (None, route):  # keys move, and must not overtake their records
+                await flush()
+                if tally.failure is not None:
+                    break
+            for name, batch in split_records(route, records).items():
+                if name not in producers:
+                    producers[name] = await stack.enter_async_context(new_producer(name))
                 tally.wait_for(name, len(batch), await producers[name].send_many(batch))
             count_more(len(records), size)
             unflushed_bytes += size

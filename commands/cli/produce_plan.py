@@ -10,10 +10,12 @@ from typing import Final
 
 import click
 
-from ...client.partitions import Partitioner
 from ...client.record import Record, build_record
+from ...common.partitioners import Partitioner
 from ...common.written_dates import DateOrder
+from ..formats.csv_layout import LayoutOptions
 from .transfer.line_records import parse_separator
+from .transfer.rows import check_format_options
 
 BATCH_RECORDS_MAX: Final = 10_000
 _NEXT_HEADER: Final = re.compile(r", ?[\w.-]+=")
@@ -39,6 +41,8 @@ class ProduceOptions:
     compression: str | None = None
     create: bool = False
     encoding: str | None = None
+    separator: str | None = None
+    header_line: int | None = None
     headers: tuple[str, ...] = ()
     is_tombstone: bool = False
     is_by_key: bool = False
@@ -46,8 +50,21 @@ class ProduceOptions:
     all_partitions: bool = False
 
     @property
+    def layout(self) -> LayoutOptions:
+        return LayoutOptions(self.separator, self.header_line)
+
+    @property
     def has_fields(self) -> bool:
         return self.key_field is not None or self.time_field is not None
+
+    @property
+    def has_keys(self) -> bool:
+        return any(each is not None for each in (self.key, self.key_sep, self.key_field))
+
+    @property
+    def chooses_partitions(self) -> bool:
+        """Whether the command hashes the keys even where an append by the topic's name does not."""
+        return self.is_by_key or self.partitioner is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,10 +105,8 @@ def plan_produce(options: ProduceOptions) -> ProducePlan:
     _check_input(options)
     if options.is_tombstone:
         _check_tombstone(options)
-    if options.is_by_key:
+    if options.chooses_partitions:
         _check_by_key(options, appends)
-    elif options.partitioner is not None:
-        raise click.UsageError("--partitioner needs --by-key")
     if options.date_order is not None and options.time_field is None:
         raise click.UsageError("--date-order needs --time-field")
     if options.all_partitions:
@@ -156,10 +171,10 @@ def header_notes(texts: tuple[str, ...]) -> Iterator[str]:
 
 def _check_all_partitions(options: ProduceOptions, appends: AtomicAppend | BatchedAppends) -> None:
     if not options.is_tombstone:
-        raise click.UsageError("--all-partitions needs --tombstone; for values, use --by-key")
-    if options.is_by_key or options.create or isinstance(appends, AtomicAppend):
+        raise click.UsageError("--all-partitions needs --tombstone")
+    if options.chooses_partitions or options.create or isinstance(appends, AtomicAppend):
         raise click.UsageError(
-            "--all-partitions cannot be used with --by-key, --create, --if-offset or"
+            "--all-partitions cannot be used with --by-key, --partitioner, --create, --if-offset or"
             " --idempotency-key"
         )
 
@@ -177,11 +192,12 @@ def _check_tombstone(options: ProduceOptions) -> None:
 def _check_by_key(options: ProduceOptions, appends: AtomicAppend | BatchedAppends) -> None:
     if options.key is not None:
         return
-    if options.key_sep is None and options.key_field is None:
-        raise click.UsageError("--by-key needs --key, --key-sep or --key-field")
+    option = "--by-key" if options.is_by_key else "--partitioner"
+    if not options.has_keys:
+        raise click.UsageError(f"{option} needs --key, --key-sep or --key-field")
     if isinstance(appends, AtomicAppend):
         raise click.UsageError(
-            "--if-offset and --idempotency-key apply to one partition, so --by-key needs --key"
+            f"--if-offset and --idempotency-key apply to one partition, so {option} needs --key"
         )
 
 
@@ -189,8 +205,7 @@ def _check_input(options: ProduceOptions) -> None:
     has_separator = options.key_sep is not None
     if options.is_rows and (options.is_raw or has_separator):
         raise click.UsageError("--rows cannot be used with --raw or --key-sep")
-    if options.encoding is not None and not options.is_rows:
-        raise click.UsageError("--encoding needs --rows; other lines keep their bytes")
+    check_format_options(options.encoding, options.layout, is_rows=options.is_rows)
     if options.has_fields and has_separator:
         raise click.UsageError("--key-field and --time-field cannot be used with --key-sep")
     if options.values and (options.file != "-" or options.words or options.is_rows):

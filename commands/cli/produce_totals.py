@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field
 import click
 
 from ...client import CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
+from ...client.iterators import mark_retrieved
 from .output import print_json
 
 
@@ -40,6 +41,7 @@ class ProduceTotals:
 
     def wait_for(self, partition: str, count: int, future: asyncio.Future[list[int]]) -> None:
         """Register the future of `count` sent records; `collect` tallies them once it is done."""
+        future.add_done_callback(mark_retrieved)  # so that the producer's flush does not raise
         self._waiting.append((partition, count, future))
 
     def collect(self) -> None:
@@ -97,7 +99,7 @@ class ProduceTotals:
         elif not (self.found_no_stream and sys.stdout.isatty()):
             texts = ("-" if value is None else str(value) for value in facts.values())
             print(" ".join(f"{name}={text}" for name, text in zip(facts, texts, strict=True)))
-            if name != self.stream:
+            if name != self.stream and "@" not in self.stream:
                 click.echo(f"cute: these are offsets of the partition {name}", err=True)
         if self.failure is not None and not self.found_no_stream:
             upto = "" if total.last_offset is None else f", up to offset {total.last_offset}"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
-from contextlib import aclosing, contextmanager, nullcontext
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import aclosing, contextmanager
 from functools import partial
 from math import inf
 from typing import Any, Literal, NamedTuple, Protocol
@@ -15,21 +15,24 @@ import msgspec
 from click.core import ParameterSource
 
 from ...client import AsyncClient, Page, Record
+from ...client.api.read_options import next_page_size, pages_of_size
 from ...client.api.reads import PAGE_BYTES
-from ...client.errors import BeyondHighWatermark, Gap, OffsetTrimmed, Refused, UnknownKey
-from ...client.internal import tail_partition
-from ...client.partitions import silence_partition_warning
+from ...client.concurrency import for_each
+from ...client.errors import BeyondHighWatermark, Gap, OffsetTrimmed, Refused
+from ...client.internal import set_default_consistency, tail_partition
+from ...client.partitions import first_partition
 from ...client.protocol.wire import json_shape
-from ...client.read_budget import PageDecoder, ReadBudget
+from ...client.read_budget import PAGE_RECORDS_MAX, PageDecoder, ReadBudget
 from ...client.tail.tail import OnGap
 from ...common.moments import END_MS
 from ...common.units import MiB
 from ..platforms.console import on_interrupt
-from .added_partitions import follow_partitions
-from .changes import print_note
+from .added_partitions import Follower, follow_partitions
 from .connect import (
     async_command,
+    confirm_or_warn,
     connected_client,
+    consistency_option,
     history_option,
     is_pattern,
     server_option,
@@ -47,7 +50,7 @@ from .filters import (
 )
 from .global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
 from .global_order.log import read_global_order, tail_global_order
-from .global_order.merge_budget import MergeBudget
+from .global_order.merge_budget import MergeBudget, largest_page
 from .global_order.partitions import merge_by_time
 from .line_format import as_lines
 from .option_types import Position, PositionType, warn_per_partition
@@ -60,8 +63,8 @@ TAIL_PAGES_MAX = 32
 """Pages that a filtered `tail` without `--from` searches for earlier records before it follows."""
 TAIL_BYTES_MAX = 32 * MiB
 """Memory of the decoded records of all partitions in `tail`; see `ReadBudget`."""
-_TURN_PAGE = {"page_records": 1000, "page_bytes": MiB}
-"""Size of the pages with which partitions take turns to catch up from a time."""
+_LOOKUPS_MAX = 8
+"""Number of partitions whose ranges are looked up at once. Each may read a page for that."""
 _LONG_SEARCH_BYTES = 128 * MiB
 """Bytes, counted in whole pages, that a read scans after the first record at or past `--to` before
 a note on stderr explains why. Nodes skip those unless times are out of order.
@@ -87,10 +90,11 @@ def _as_json(records: Iterable[Record], stream: str | None = None) -> bytes:
 async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str | None]]:
     """Return a (stream name, output label) pair for each partition of `stream`.
 
-    The label is the partition's name, or None if the stream has only one partition.
+    The label is the partition's name, or None if `stream` means only one partition.
     """
     names = (await client.stream(stream)).partitions
-    silence_partition_warning(stream)  # all of them are read
+    if "@" in stream:
+        return [(stream, None)]
     return [(name, name) for name in names] or [(stream, None)]
 
 
@@ -109,13 +113,6 @@ format_option = click.option(
     help="The value and a newline; one JSON object per line; or a log line for people.",
 )
 json_option = click.option("as_json", "--json", is_flag=True, help="The same as --format json.")
-consistency_option = click.option(
-    "--consistency",
-    type=click.Choice(["local", "linearizable"], case_sensitive=False),
-    default="local",
-    show_default=True,
-    help="linearizable includes every record acknowledged before the command began.",
-)
 _key_option = click.option(
     "--key", help="Only records with this key; a negative offset counts only these."
 )
@@ -180,7 +177,6 @@ async def read(
     is_reverse: bool,
     history: str | None,
     skip_gaps: bool,
-    consistency: str,
     append_time: bool,
     form: Format,
     as_json: bool,
@@ -217,26 +213,25 @@ async def read(
                 count_max=count_max,
                 is_reverse=is_reverse,
                 on_gap="skip" if skip_gaps else "raise",
-                consistency=consistency,
                 **filters,
             )
             if not await output.print(client, stream, some):
                 await explain_no_match(client, stream, groups, filters)
             return
         end = stop or Position()
-        ranges = {
-            label: await _resolve_range(client, name, start, end, filters, consistency)
-            for name, label in await partitions_of(client, stream)
-        }
-        warn_per_partition(len(ranges), start, stop)
-        if len(ranges) > 1 and (is_reverse or last is not None):
-            # A merge may read a range again, when its end has moved.
-            for label, part in ranges.items():
-                first = await _absolute_offset(client, part.stream, part.start, consistency)
-                ranges[label] = part._replace(start=first)
-        read: ReadPages = partial(
-            client.read_pages, consistency=consistency, append_time=append_time, **filters
-        )
+        names = await partitions_of(client, stream)
+        warn_per_partition(len(names), start, stop)
+
+        async def range_of(name: str) -> Range:
+            part = await _resolve_range(client, name, start, end, filters)
+            if len(names) > 1 and (is_reverse or last is not None):
+                # A merge may read a range again, when its end has moved.
+                first = await _absolute_offset(client, name, part.start)
+                return part._replace(start=first)
+            return part
+
+        ranges = await _look_up_ranges(names, range_of)
+        read: ReadPages = partial(client.read_pages, append_time=append_time, **filters)
         is_to_the_end = {end.timestamp, count_max, last} == {None} and not (is_reverse or filters)
         if start.timestamp is not None and is_to_the_end and history is None:
             read = partial(_read_pages_since, read, start.timestamp)
@@ -250,7 +245,14 @@ async def read(
             found = _find_records(read, newest, None, count_max)
         else:
             found = _find_records(read, ranges, start.timestamp, count_max, is_reverse=is_reverse)
-        if not await output.print(client, stream, found):
+        try:
+            has_printed = await output.print(client, stream, found)
+        except Gap as gap:
+            if len(names) > 1 and "trimmed_until" in gap.facts:
+                # This raises the error of the partition that is trimmed up to the latest time.
+                await client.read(stream, timestamp=start.timestamp, limit=1)
+            raise
+        if not has_printed:
             await explain_no_match(client, stream, groups, filters)
 
 
@@ -262,12 +264,25 @@ class Range(NamedTuple):
 
 Ranges = Mapping[str | None, Range]
 """Ranges to read by the partition's label, which is None for a stream without partitions."""
-Found = AsyncGenerator[tuple[str | None, list[Record]], None]
+Found = AsyncGenerator[tuple[str | None, list[Record]]]
+
+
+async def _look_up_ranges(
+    names: list[tuple[str, str | None]], range_of: Callable[[str], Awaitable[Range]]
+) -> dict[str | None, Range]:
+    """Return the range of each partition by its label; `names` is from `partitions_of`."""
+    found: dict[str, Range] = {}
+
+    async def look_up(name: str) -> None:
+        found[name] = await range_of(name)
+
+    await for_each([name for name, _ in names], look_up, _LOOKUPS_MAX)
+    return {label: found[name] for name, label in names}
 
 
 async def _read_pages_since(
     read: ReadPages, since: int, stream: str, start: int | None, stop: int | None, **options: Any
-) -> AsyncGenerator[Page, None]:
+) -> AsyncGenerator[Page]:
     """Filter by time here while most records match, since stored batches are much faster.
 
     Otherwise the node takes over, and skips the older records.
@@ -293,12 +308,13 @@ async def _read_pages_since(
 
 async def _warn_of_long_search(
     client: AsyncClient, read: ReadPages, until: int, stream: str, *args: Any, **options: Any
-) -> AsyncGenerator[Page, None]:
+) -> AsyncGenerator[Page]:
     """Yield the pages of `read`, with a note on stderr if many lie beyond the time `until`."""
     later, size = await client.offset_at(stream, until), 0
-    page_bytes = options.get("page_bytes", PAGE_BYTES)
     async with aclosing(read(stream, *args, **options)) as pages:
         async for page in pages:
+            asked = next_page_size.get()
+            page_bytes = PAGE_BYTES if asked is None else asked.bytes
             yield page
             before, size = size, size + (page_bytes if page.next_offset > later else 0)
             if before < _LONG_SEARCH_BYTES <= size:
@@ -317,9 +333,9 @@ def _find_records(
     *,
     is_reverse: bool = False,
 ) -> Found:
-    size = max(1, min(10_000, count_max or 10_000) // max(1, len(ranges)))
+    size = min(PAGE_RECORDS_MAX, count_max or PAGE_RECORDS_MAX)
     order = "desc" if is_reverse else "asc"
-    read_partition = read if None in ranges else MergeBudget(read, len(ranges)).pages
+    read_partition = read if None in ranges else MergeBudget(read, count_max).pages
     partitions = {
         label: read_partition(*each, timestamp=timestamp, page_records=size, order=order)
         for label, each in ranges.items()
@@ -342,33 +358,6 @@ async def _newest_ranges(
             newest[label] = Range(ranges[label].stream, first, stop)
             count -= len(records)
     return newest
-
-
-async def newest_of_key(
-    client: AsyncClient, partitions: Iterable[str], key: str, consistency: str
-) -> tuple[str, Record]:
-    """Return the newest record of a key by time, and its partition. Raises UnknownKey, also if
-    that record is a tombstone; a note then names the partitions that still have a value.
-    """
-    newest: dict[str, Record] = {}
-    for name in partitions:
-        records = client.read_iter(
-            name, key=key, order="desc", page_records=1, consistency=consistency
-        )
-        async with aclosing(records):
-            if record := await anext(records, None):
-                newest[name] = record
-    if not newest:
-        raise UnknownKey("no record has this key")
-    partition = max(newest, key=lambda name: newest[name].timestamp or 0)
-    if newest[partition].value is not None:
-        return partition, newest[partition]
-    if with_value := [name for name, each in newest.items() if each.value is not None]:
-        print_note(
-            f"the key still has an older value in {', '.join(with_value)}; to delete it everywhere,"
-            " use `cute produce` with --tombstone and --all-partitions"
-        )
-    raise UnknownKey("the key was deleted")
 
 
 class Output(NamedTuple):
@@ -477,14 +466,17 @@ async def tail(
     filters = build_filters(groups, level, contains, excludes, ignore_case=ignore_case, key=key)
     on_gap: OnGap = "skip" if skip_gaps else "raise"
     since = None if last is not None else start.timestamp
+    is_once = last is not None and not follows
     source = click.get_current_context().get_parameter_source("start")
     pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
 
     budget = ReadBudget(TAIL_BYTES_MAX)
+    has_grown = False
 
     async def follow(
         client: AsyncClient, label: str | None, part: Range, since: int | None
     ) -> None:
+        part = part._replace(stream=first_partition(part.stream))  # it may get more partitions
         decoder = None if label is None else budget.add_partition()
         pages = _tail_pages(
             client, part, since, filters, on_gap, append_time=append_time, decoder=decoder
@@ -492,9 +484,16 @@ async def tail(
         with _naming_partition(label):
             async with aclosing(pages):
                 async for page in pages:
-                    sys.stdout.buffer.write(render(page.records, label))
+                    sys.stdout.buffer.write(
+                        render(page.records, part.stream if has_grown else label)
+                    )
                     sys.stdout.buffer.flush()
                     page.records.clear()  # the generators refer to it until they have the next
+
+    def follow_added(client: AsyncClient, name: str) -> Follower:
+        nonlocal has_grown
+        has_grown = True
+        return follow(client, name, Range(name, 0, None), None)
 
     task = asyncio.current_task()
     assert task is not None
@@ -502,28 +501,26 @@ async def tail(
     on_interrupt(asyncio.get_running_loop(), task.cancel)
     try:
         async with connected_client(server, history) as client:
+            if is_once:  # no later page would bring a record that the node lacks
+                await confirm_or_warn(client)
+            else:
+                set_default_consistency(client, "local")
             warn_of_scanned(groups)
             if is_pattern(stream):
-                async for _, records in tail_global_order(
-                    client, stream, start, last, filters, on_gap
-                ):
-                    sys.stdout.buffer.write(render(records))
-                    sys.stdout.buffer.flush()
-                    if last is not None and not follows:
-                        break
+                found = tail_global_order(client, stream, start, last, filters, on_gap)
+                await _print_arrivals(render, found, is_once=is_once)
                 return
             names = await partitions_of(client, stream)
             first = start if last is None else Position(timestamp=END_MS)
             warn_per_partition(len(names), first)
-            ranges = {
-                label: await _range_from(client, name, first, filters, pages_max)
-                for name, label in names
-            }
+            ranges = await _look_up_ranges(
+                names, lambda name: _range_from(client, name, first, filters, pages_max)
+            )
             if last is not None:
                 whole = {label: Range(name, None, None) for name, label in names}
                 read = partial(client.read_pages, append_time=append_time, **filters)
                 newest = await _newest_ranges(read, whole, None, last)
-                if not follows:
+                if is_once:
                     if not await print_all(render, _find_records(read, newest, None, None)):
                         await explain_no_match(client, stream, groups, filters)
                     return
@@ -533,7 +530,7 @@ async def tail(
                     client,
                     stream,
                     [follow(client, *each, since) for each in ranges.items()],
-                    lambda name: follow(client, name, Range(name, 0, None), None),
+                    partial(follow_added, client),
                 )
             except BeyondHighWatermark as refusal:
                 if len(names) == 1:
@@ -544,6 +541,14 @@ async def tail(
                 ) from refusal
     except asyncio.CancelledError:
         return
+
+
+async def _print_arrivals(render: RecordFormatter, found: Found, *, is_once: bool) -> None:
+    async for _, records in found:
+        sys.stdout.buffer.write(render(records))
+        sys.stdout.buffer.flush()
+        if is_once:
+            break
 
 
 @contextmanager
@@ -566,15 +571,13 @@ async def _tail_pages(
     *,
     append_time: bool = False,
     decoder: PageDecoder | None = None,
-) -> AsyncGenerator[Page, None]:
+) -> AsyncGenerator[Page]:
     """Yield the pages from the start of `part` on; `since` leaves out its older records.
 
     What arrives after `part` is yielded whatever its time. `decoder` is given for one of several
     partitions.
     """
     start, stop, stream_id = part.start, part.stop or 0, None
-    take_turn = nullcontext if decoder is None else decoder.turn
-    options = filters if decoder is None else {**filters, **_TURN_PAGE}
     if since is not None:
         # A read lets the node skip by time. The tail retries or reports whatever ends it early.
         try:
@@ -584,14 +587,10 @@ async def _tail_pages(
                 part.stop,
                 from_time=since,
                 append_time=append_time,
-                **options,
+                **filters,
             )
             async with aclosing(pages):
-                while True:
-                    async with take_turn():
-                        page = await anext(pages, None)
-                    if page is None:
-                        break
+                while (page := await _next_page_in_turn(pages, decoder)) is not None:
                     if stream_id is None and start is not None and start < page.log_start_offset:
                         break  # trimmed since `part` was resolved
                     start, stream_id = min(page.next_offset, stop), page.stream_id
@@ -614,6 +613,17 @@ async def _tail_pages(
             yield page
 
 
+async def _next_page_in_turn(
+    pages: AsyncGenerator[Page], decoder: PageDecoder | None
+) -> Page | None:
+    """Return the next page of a read; one of several partitions waits for its turn."""
+    if decoder is None or decoder.budget is None:
+        return await anext(pages, None)
+    async with decoder.turn():
+        with pages_of_size(largest_page(decoder.budget.busy_partitions)):
+            return await anext(pages, None)
+
+
 async def _range_from(
     client: AsyncClient, stream: str, start: Position, filters: Filters, pages_max: float
 ) -> Range:
@@ -633,21 +643,18 @@ async def _resolve_range(
     start: Position,
     stop: Position,
     filters: Filters,
-    consistency: str,
 ) -> Range:
     """Return the offset range to read. A bound that is given as a time is left as None."""
-    first = await _resolve_offset(client, stream, start.offset, filters, consistency)
-    end = await _resolve_offset(client, stream, stop.offset, filters, consistency)
-    return Range(stream, first, await _absolute_offset(client, stream, end, consistency))
+    first = await _resolve_offset(client, stream, start.offset, filters)
+    end = await _resolve_offset(client, stream, stop.offset, filters)
+    return Range(stream, first, await _absolute_offset(client, stream, end))
 
 
-async def _absolute_offset(
-    client: AsyncClient, stream: str, offset: int | None, consistency: str
-) -> int | None:
+async def _absolute_offset(client: AsyncClient, stream: str, offset: int | None) -> int | None:
     """Return `offset`; a negative one is counted from the current end of the stream."""
     if offset is None or offset >= 0:
         return offset
-    page = await client.read_page(stream, offset, limit=1, consistency=consistency)
+    page = await client.read_page(stream, offset, limit=1)
     return page.records[0].offset if page.records else page.high_watermark
 
 
@@ -656,16 +663,13 @@ async def _resolve_offset(
     stream: str,
     offset: int | None,
     filters: Filters,
-    consistency: str = "local",
     pages_max: float = inf,
 ) -> int | None:
     """Return `offset`; with filters, a negative one is resolved by counting matching records."""
     if not filters or offset is None or offset >= 0:
         return offset
     left, oldest = -offset, None
-    pages = client.read_pages(
-        stream, order="desc", page_records=min(left, 10_000), consistency=consistency, **filters
-    )
+    pages = client.read_pages(stream, order="desc", page_records=min(left, 10_000), **filters)
     async with aclosing(pages):
         async for page in pages:
             if records := page.records[:left]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,6 +18,7 @@ from cute_logger.node.setting_values import parse_cluster
 from ...common.units import approx_duration, approx_size, count_text
 from ...replication.engine.fenced_folder import overrule, read_fence, rejoin
 from ...replication.engine.forced_recovery import EVENTS, Recovery, force
+from ...replication.model.partitions import FIRST_SUFFIX, partition_name
 from ...replication.streams.inspection.survey import StreamExtent, Survey, survey
 from ...storage.errors import FolderLocked, StorageError
 from ...storage.inspection.stopped_folder import StoppedFolder
@@ -236,7 +237,7 @@ def _most_advanced(found: Sequence[Survey]) -> list[str]:
 
 
 def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:
-    names = sorted({name for each in found for name in each.streams})
+    names = {name for each in found for name in each.streams}
     facts: dict[str, list[object]] = {
         "node": [each.node for each in found],
         "cluster": [each.cluster_id for each in found],
@@ -244,7 +245,10 @@ def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:
         "last index": [each.last_index for each in found],
         "newest record": [_newest_text(each) for each in found],
     }
-    facts |= {name: [_extent_text(each.streams.get(name)) for each in found] for name in names}
+    for name in sorted(names):
+        facts[_partition_text(name, names)] = [
+            _extent_text(each.streams.get(name)) for each in found
+        ]
     if any(each.damage for each in found):
         facts["damage"] = [each.damage for each in found]
     facts["ahead"] = ["yes" if each.path in ahead else "no" for each in found]
@@ -252,6 +256,11 @@ def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:
     print_table(columns, [(name, *cells) for name, cells in facts.items()])
     if len({each.cluster_id for each in found} - {None}) > 1:
         print("they are of different clusters")
+
+
+def _partition_text(name: str, stored_names: Container[str]) -> str:
+    """Return `orders@0` for a topic's first partition, whose stored name is that of the topic."""
+    return name + FIRST_SUFFIX if partition_name(name, 1) in stored_names else name
 
 
 def _extent_text(stream: StreamExtent | None) -> str | None:
@@ -267,16 +276,21 @@ def print_recovery(done: Recovery, others: Sequence[str]) -> None:
     """Print the new cluster's contents and the next steps."""
     print(f"{done.node} is the new cluster {done.new_cluster_id}")
     for name, stream in done.streams.items():
-        print(f"kept {name}: {_extent_text(stream)}{_until_text(stream)}")
+        partition = _partition_text(name, done.streams)
+        print(f"kept {partition}: {_extent_text(stream)}{_until_text(stream)}")
     print("changes acknowledged after that point are lost")
     print(f"this recovery is recorded in the stream {EVENTS}")
-    print("tokens revoked after that point are valid: check `cute token ls`, and revoke again")
+    print("the newest revocations of tokens may be lost: check `cute token ls`, and revoke again")
     print("groups resume at the offsets that they had at that point")
     if others:
         print(
             f"now start {done.node}, move the data folders of {', '.join(others)} out of the way, "
             "and start these nodes: they join with empty disks"
         )
+    if done.awaits_voters:
+        print("the cluster serves programs once a majority of its voters has joined")
+    elif others:
+        print(f"{done.node} acknowledges appends alone until another node has become a voter")
 
 
 def _until_text(stream: StreamExtent) -> str:

@@ -9,6 +9,11 @@ import click
 
 REPEATED: Final = "repeated_options"
 """The key of a command's repetitions in `click.Context.meta`."""
+_SELECTING: Final = frozenset(
+    f"--{name}"
+    for name in ("by", "contains", "error", "group", "groups", "key", "level", "streams", "where")
+)
+"""The options whose repetition means several values, not an override of an earlier one."""
 
 
 class Repetition(NamedTuple):
@@ -18,10 +23,21 @@ class Repetition(NamedTuple):
     @property
     def note(self) -> str:
         """The text for the user. It has no value, because one may contain a password."""
-        text = f"only the last {max(self.option.opts, key=len)} applies"
+        return f"only the last {self._name} applies{self._advice}"
+
+    @property
+    def refusal(self) -> str:
+        return f"{self._name}: expected once, got {len(self.values)} times{self._advice}"
+
+    @property
+    def _name(self) -> str:
+        return max(self.option.opts, key=len)
+
+    @property
+    def _advice(self) -> str:
         metavar = self.option.metavar or ""
         takes_list = "," in metavar or "LIST" in metavar
-        return f"{text}; to give several values, separate them by commas" if takes_list else text
+        return "; to give several values, separate them by commas" if takes_list else ""
 
 
 def find_repetitions(command: click.Command, args: Sequence[str]) -> list[Repetition]:
@@ -48,8 +64,11 @@ def find_repetitions(command: click.Command, args: Sequence[str]) -> list[Repeti
     return found
 
 
-def print_notes(repetitions: Sequence[Repetition]) -> None:
+def report_repetitions(repetitions: Sequence[Repetition]) -> None:
+    """Print a note for each override. Raises UsageError if a selection would lose a value."""
     for repetition in repetitions:
+        if not _SELECTING.isdisjoint(repetition.option.opts):
+            raise click.UsageError(repetition.refusal)
         click.echo(f"cute: {repetition.note}", err=True)
 
 

@@ -57,7 +57,7 @@ def _addresses_overlap(old: Collection[Address], new: Collection[Address]) -> bo
     def names_of(host: str) -> set[object]:
         try:
             return {host, *(found[4][0] for found in socket.getaddrinfo(host, None))}
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {host}
 
     return any(

@@ -73,7 +73,7 @@ _MARKS = ("undated", "redated", "recoded", "cut")
     "--encoding",
     type=checked_encoding,
     metavar="NAME",
-    help="Encoding of the text, such as shift_jis. Default: Unicode, or else Windows-1252.",
+    help="Encoding of the text, such as windows-1252 or shift_jis. Default: UTF-8.",
 )
 @click.option(
     "--undated",
@@ -175,6 +175,7 @@ def ship(
         is_container_logs=container_logs,
         on_container_lines=None if container_logs else cache(_suggest_container_logs),
         on_missed_level=cache(_suggest_level_pattern),
+        on_invalid_text=cache(partial(_suggest_encoding, encoding)),
     )
     try:
         checked_stream(stream)
@@ -264,6 +265,13 @@ def _suggest_level_pattern() -> None:
         "some lines look like errors or warnings but got no level, so --level will not find them;"
         " for text in an unknown format, use an option such as"
         " --pattern '(?P<level>DEBUG|INFO|WARN|ERROR|CRIT|FATAL)'"
+    )
+
+
+def _suggest_encoding(encoding: str | None) -> None:
+    _warn(
+        f"some lines are not valid {encoding or 'UTF-8'}, so they get escapes such as \\xe9 and the"
+        " field recoded; name their encoding with --encoding"
     )
 
 

@@ -3,15 +3,27 @@
 from __future__ import annotations
 
 import sys
+import time
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import click
 
-from ...common.moments import END_MS, is_recent, looks_like_seconds
-from ...common.units import count_text
-from ..admin.trims import TrimPlan, apply_trim, check_trim, plan_trim_to_offset, plan_trim_to_time
+from ...common.moments import END_MS, is_recent, looks_like_seconds, moment_text
+from ...common.units import check_not_months, count_text
+from ..admin.selection import public_name
+from ..admin.state_streams import STATE_REASONS
+from ..admin.trims import (
+    OnState,
+    TrimPlan,
+    apply_trim,
+    check_trim,
+    plan_trim_to_offset,
+    plan_trim_to_time,
+)
 from .changes import (
-    advice_on_partitions,
+    advised_command,
+    advising_partition,
     dry_run_option,
     failure_fields,
     print_note,
@@ -34,15 +46,12 @@ if TYPE_CHECKING:
     from ...client import AsyncClient
     from ..admin.losses import Loss
 
-_PARTITIONS_ADVICE: Final = "to trim all partitions, use --before TIME or latest"
-_SKIP_REASONS: Final = {
-    "compacted": "it is compacted",
-    "eventsourcing": "it belongs to an eventsourcing application",
-}
+_CLOCK_SKEW_MS: Final = 60_000
+"""Time by which a cut-off may be ahead of this machine's clock."""
 
 
 class _TrimPoint(PositionType):
-    """An offset from 0 on, or a time. Every number is an offset, however large."""
+    """An offset from 0 on, or a past time. Every number is an offset, however large."""
 
     def convert(
         self, value: str | Position, param: click.Parameter | None, ctx: click.Context | None
@@ -50,16 +59,30 @@ class _TrimPoint(PositionType):
         try:
             offset = int(str(value))
         except ValueError:
-            return super().convert(value, param, ctx)
+            return self._convert_time(str(value), param, ctx)
         if looks_like_seconds(offset) or is_recent(offset):
             seconds = offset if looks_like_seconds(offset) else offset // 1000
             print_note(f"{offset} is read as an offset; for a time, use @{seconds}")
         return Position(offset=click.IntRange(min=0).convert(offset, param, ctx))
 
+    def _convert_time(
+        self, text: str, param: click.Parameter | None, ctx: click.Context | None
+    ) -> Position:
+        try:
+            check_not_months(text)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        position = super().convert(text, param, ctx)
+        cut_off = position.timestamp or 0
+        if time.time() * 1000 + _CLOCK_SKEW_MS < cut_off < END_MS:
+            reason = f"{moment_text(cut_off)} is in the future: to remove all records, use latest"
+            self.fail(reason, param, ctx)
+        return position
+
 
 @click.command(
     epilog="Examples: cute stream trim orders --before 1000        "
-    "cute stream trim 'shop-*' --before -30d --skip-state --dry-run        "
+    "cute stream trim 'shop-*' --before -30d --dry-run        "
     "cute stream trim orders --before latest --yes"
 )
 @click.argument("name", shell_complete=complete_stream_names)
@@ -71,11 +94,12 @@ class _TrimPoint(PositionType):
     help="Offset or time of the first record to keep; latest empties the stream.",
 )
 @click.option(
-    "skips_state",
-    "--skip-state",
+    "includes_state",
+    "--include-state",
     is_flag=True,
-    help="Skip compacted and event-sourcing streams, whose old records are current state.",
+    help="Also trim compacted and event-sourcing streams, whose old records are current state.",
 )
+@click.option("skips_state", "--skip-state", is_flag=True, hidden=True)
 @yes_option
 @dry_run_option
 @server_option
@@ -84,6 +108,7 @@ class _TrimPoint(PositionType):
 async def trim(
     name: str,
     before: Position,
+    includes_state: bool,
     skips_state: bool,
     is_sure: bool,
     is_dry: bool,
@@ -92,27 +117,29 @@ async def trim(
 ) -> int:
     """Empty a stream, or remove its oldest records.
 
-    A number is an offset in one partition, and is applied without a prompt. A time or latest covers
-    all partitions, and NAME can then be a quoted pattern. The command then asks first; without a
-    terminal it requires --yes.
+    A number is an offset in one partition, such as orders@0 of a topic, and is applied without a
+    prompt. A time or latest covers all partitions, and NAME can then be a quoted pattern. The
+    command then asks first; without a terminal it requires --yes.
 
-    Warnings name the cut-off, and the unread records, open jobs, dead letters and current values
-    that are lost. They hold nothing back, so use --skip-state with a pattern.
+    Without --include-state, a wildcard leaves out compacted and event-sourcing streams, and a trim
+    that names one is refused.
+
+    Warnings name the cut-off, and the unread records, open jobs and dead letters that are lost.
 
     The records become unreadable immediately and permanently. Their bytes stay on disk, and in new
     backups, until all records of their segment are trimmed or expired.
     """
+    on_state = _on_state(includes_state=includes_state, skips_state=skips_state)
     async with connected_client(server) as client:
         if before.timestamp is not None:
-            plan = await plan_trim_to_time(client, name, before.timestamp, skips_state=skips_state)
-        elif is_dry or skips_state:
-            offset = before.offset or 0
-            plan = await plan_trim_to_offset(client, name, offset, skips_state=skips_state)
-            if any(removal.partition.partitions for removal in plan.removals):
-                print_note(f"this covers only the first partition of {name}; {_PARTITIONS_ADVICE}")
+            plan = await plan_trim_to_time(client, name, before.timestamp, on_state)
         else:
-            await _trim_one(client, name, before.offset or 0, as_json=as_json)
-            return 0
+            offset = before.offset or 0
+            with advising_partition(partial(_offset_advice, offset, is_dry=is_dry)):
+                if not (is_dry or skips_state):
+                    await _trim_one(client, name, offset, on_state, as_json=as_json)
+                    return 0
+                plan = await plan_trim_to_offset(client, name, offset, on_state)
         records = count_text(plan.records, "record")
         if is_dry:
             text = "\n".join([*_plan_lines(plan), f"{records} would be removed"])
@@ -134,10 +161,25 @@ async def trim(
     return report_failures(outcome, "trimmed")
 
 
-async def _trim_one(client: AsyncClient, name: str, before: int, *, as_json: bool) -> None:
-    with advice_on_partitions(_PARTITIONS_ADVICE):
-        losses = await check_trim(client, name, before)
-        start = await client.trim(name, before)
+def _on_state(*, includes_state: bool, skips_state: bool) -> OnState:
+    if includes_state and skips_state:
+        raise click.UsageError("--include-state cannot be used with --skip-state")
+    if includes_state:
+        return OnState.INCLUDE
+    return OnState.SKIP if skips_state else OnState.PROTECT
+
+
+def _offset_advice(offset: int, partition: str, *, is_dry: bool) -> str:
+    options = ["--before", str(offset), *["--dry-run"] * is_dry]
+    command = advised_command("stream trim", [partition], options)
+    return f"--before TIME or latest covers all partitions. For the first: {command}"
+
+
+async def _trim_one(
+    client: AsyncClient, name: str, before: int, on_state: OnState, *, as_json: bool
+) -> None:
+    losses = await check_trim(client, name, before, on_state)
+    start = await client.trim(name, before)
     result = {"name": name, "log_start_offset": start}
     print_result(result, f"{name} begins at offset {start}", as_json=as_json)
     _warn(Position(offset=before), losses)
@@ -153,13 +195,11 @@ def _warn(before: Position, losses: dict[str, Loss]) -> None:
     elif any(loss.records for loss in losses.values()):
         print_note(f"the cut-off is offset {before.offset}")
     warn_of_losses(losses)
-    if any(loss.state for loss in losses.values()):
-        print_note("--skip-state leaves out compacted and event-sourcing streams")
 
 
 def _note_kept_streams(plan: TrimPlan) -> None:
     for name, kind in plan.skipped.items():
-        print_note(f"{name} is skipped: {_SKIP_REASONS[kind]}")
+        print_note(f"{name} is skipped: {STATE_REASONS[kind]}; --include-state trims it")
     for name in plan.immutable:
         print_note(f"{name}: immutable, will be kept")
 
@@ -186,7 +226,7 @@ def _plan_fields(plan: TrimPlan) -> dict[str, object]:
         "streams": [
             {"name": name, "loss": loss_fields(loss)} for name, loss in plan.losses.items()
         ],
-        "before": {removal.partition.name: removal.before for removal in plan.removals},
+        "before": {public_name(removal.partition): removal.before for removal in plan.removals},
         "immutable": plan.immutable,
         "skipped": plan.skipped,
     }

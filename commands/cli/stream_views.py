@@ -34,10 +34,10 @@ def print_stream(
 
 def _marked_settings(stream: StreamInfo) -> dict[str, str]:
     """Return the text for each setting that differs from its default."""
-    from ..admin.settings import DEFAULTS, differences
+    from ..admin.settings import defaults_for, differences
 
     texts = {}
-    for name, *values in differences(stream.config, DEFAULTS):
+    for name, *values in differences(stream.config, defaults_for(stream.config)):
         value, default = (human_readable(_with_unit(name, each)) for each in values)
         texts[name] = f"{value} (default: {default})"
     return texts

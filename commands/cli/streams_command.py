@@ -22,8 +22,8 @@ from .connect import (
     async_command,
     complete_stream_names,
     connected_client,
+    describing_client,
     json_option,
-    responding_client,
     server_option,
 )
 from .deletions import delete_all
@@ -71,7 +71,7 @@ async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
 
     The fourth column is the size. --json adds the settings and the time of the last append.
     """
-    async with responding_client(StreamCalls, server) as client:
+    async with describing_client(StreamCalls, server) as client:
         streams = await client.streams(pattern)
     if as_json:
         print_json({"streams": [asdict(info) for info in streams]})
@@ -93,7 +93,7 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
     With several partitions, offsets and size are those of the first; text output adds totals.
     In a terminal, each setting that differs from its default is shown with that default.
     """
-    async with responding_client(StreamCalls, server) as client:
+    async with describing_client(StreamCalls, server) as client:
         found = await client.stream(name)
         has_totals = found.partitions and not as_json
         totals = _totals(await _partitions(client, found)) if has_totals else None

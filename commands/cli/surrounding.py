@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import AsyncGenerator, Callable, Hashable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Any, Final, NamedTuple, TypeVar
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import click
-import msgspec
 
 from ...client import AsyncClient, Record
-from ...client.errors import OffsetTrimmed
+from ...client.partitions import first_partition, topic_name
 from ...common.where import FieldTerm, TermLiteral, parse_where, source_named
-
-F = TypeVar("F", bound=Callable[..., Any])
+from .neighbors import NeighborReader, Source, offset_of
 
 RECORDS_MAX: Final = 5000
-SAME_DISTANCE: Final = 100_000
-"""Offsets on each side of a match in which `--same` looks; a rare value would scan the stream."""
 _REMEMBERED_MAX: Final = 100_000
 
 _COUNT = click.IntRange(0, RECORDS_MAX)
@@ -35,7 +31,7 @@ _OPTIONS = (
 )
 
 
-def surrounding_options(command: F) -> F:
+def surrounding_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options whose values `context_counts` takes to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
@@ -76,19 +72,21 @@ class ContextReader:
 
     def __init__(self, client: AsyncClient, stream: str, around: ContextCounts) -> None:
         self._client, self._stream, self._around = client, stream, around
+        # One more on each side shows whether a group touches the previous one.
+        self._neighbors = NeighborReader(client, around.before + 1, around.after + 1)
         self._sources: dict[str, str] = {}
         """The source of the field `same`, by partition."""
-        self._shown: dict[Hashable, range] = {}
+        self._shown: dict[Source, range] = {}
         """The offsets of the latest group, by partition and value of the field `same`."""
-        self._latest: Hashable = None
+        self._latest: Source | None = None
 
     async def groups(
         self,
-        found: AsyncGenerator[tuple[str | None, list[Record]], None],
+        found: AsyncGenerator[tuple[str | None, list[Record]]],
         count_max: int | None,
         *,
         is_reverse: bool,
-    ) -> AsyncGenerator[MatchGroup, None]:
+    ) -> AsyncGenerator[MatchGroup]:
         """Yield one group for each match, of `count_max` matches at most."""
         count = 0
         async with aclosing(found):
@@ -99,17 +97,14 @@ class ContextReader:
                     yield group._replace(records=group.records[::-1]) if is_reverse else group
 
     async def _build_group(self, label: str | None, match: Record) -> MatchGroup:
-        stream, (before, after, _) = label or match.stream or self._stream, self._around
-        where = await self._same_field_filter(stream, match)
-        # One more on each side shows whether the group touches the previous one.
-        older, newer = await asyncio.gather(
-            self._read(stream, match, where, "desc", before + 1),
-            self._read(stream, match, where, "asc", after + 1),
-        )
-        key, records = (stream, where), [*older[:before][::-1], match, *newer[:after]]
+        stream = label or match.stream or self._stream
+        key = Source(stream, await self._same_field_filter(stream, match))
+        older, newer = await self._neighbors.read(key, match)
+        before, after, _ = self._around
+        records = [*older[max(0, len(older) - before) :], match, *newer[:after]]
         shown = self._shown.pop(key, range(0))
         touches = any(each.offset in shown for each in (*older, match, *newer))
-        first, end = records[0].offset or 0, (records[-1].offset or 0) + 1
+        first, end = offset_of(records[0]), offset_of(records[-1]) + 1
         if touches:
             first, end = min(first, shown.start), max(end, shown.stop)
         self._shown[key] = range(first, end)
@@ -121,29 +116,6 @@ class ContextReader:
         self._latest = key
         return MatchGroup(label, records, is_apart)
 
-    async def _read(
-        self, stream: str, match: Record, where: str | None, order: str, limit: int
-    ) -> list[Record]:
-        """Return the nearest records on one side of a match, the nearest first."""
-        offset = (match.offset or 0) + (order == "asc")
-        until = None
-        if where is not None:
-            until = offset + SAME_DISTANCE if order == "asc" else max(0, offset - SAME_DISTANCE)
-        try:
-            records = await self._client.read(
-                stream,
-                offset,
-                until=until,
-                limit=limit,
-                order=order,
-                where=where,
-                append_time=match.append_time is not None,
-            )
-        except OffsetTrimmed:
-            click.echo(f"cute: the records around offset {match.offset} were removed", err=True)
-            return []
-        return [msgspec.structs.replace(each, stream=match.stream) for each in records]
-
     async def _same_field_filter(self, stream: str, match: Record) -> str | None:
         """Return the filter for the match's value of the field `same`; None if it has none."""
         if (name := self._around.same) is None:
@@ -152,8 +124,11 @@ class ContextReader:
         from ...storage.indexes.values import FALSE, NULL, NUMBER, TEXT, TRUE, parse_source
 
         if stream not in self._sources:
-            names = dict.fromkeys([stream.partition("@")[0], stream])
-            indexes = {i.name: i.on for each in names for i in await self._client.indexes(each)}
+            names = dict.fromkeys(map(first_partition, [topic_name(stream), stream]))
+            listed = partial(
+                self._client.indexes, consistency="local", after=self._client.session_token
+            )
+            indexes = {i.name: i.on for each in names for i in await listed(each)}
             self._sources[stream] = source_named(name, indexes)
         stored = StoredRecord(0, 0, match.key, match.value, match.headers)
         values = []
@@ -174,6 +149,6 @@ class ContextReader:
                 why = f"has a field {name} that is too long for a filter, or not UTF-8"
             else:
                 return where
-        if (stream, None) not in self._shown:
+        if Source(stream, None) not in self._shown:
             click.echo(f"cute: offset {match.offset} {why}, so --same is ignored there", err=True)
         return None

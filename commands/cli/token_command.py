@@ -19,6 +19,7 @@ from .connect import (
     FIRST_CONTACT_S,
     async_command,
     create_client,
+    describing_client,
     json_option,
     responding_client,
     server_option,
@@ -169,7 +170,7 @@ async def _allows_anonymous(server: str | None) -> bool:
 @async_command
 async def ls(server: str | None, as_json: bool) -> None:
     """List all tokens, without their secrets."""
-    async with responding_client(TokenCalls, server) as client:
+    async with describing_client(TokenCalls, server) as client:
         found = await client.tokens()
     if as_json:
         print_json({"tokens": [asdict(each) for each in found]})

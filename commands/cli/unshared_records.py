@@ -35,8 +35,8 @@ def save_unshared_records(
         try:
             saved[path] = 0
             with open(descriptor, "wb") as file:
-                for partition, record in export.records(stream, fence, counts):
-                    file.write(exported_line(record, partition))
+                for record in export.records(stream, fence, counts):
+                    file.write(exported_line(record))
                     saved[path] += 1
             with closing(OS_FILES.open(temporary)) as written:
                 written.sync()

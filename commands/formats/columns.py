@@ -91,7 +91,7 @@ class _RecordColumns:
 def _parse_json(name: str, cell: str, kind: type) -> object:
     try:
         value = json.loads(cell)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         value = None
     if not isinstance(value, kind):
         expected = "object" if kind is dict else "array"

@@ -40,6 +40,10 @@ class DateColumn:
         if text[:4].isdigit() or len(text) > _TEXT_MAX:
             return text
         short = normalize_text(text)
+        if self.order is not None:
+            found = readings(short, [self.order])
+            if found and self.order in self._allowed_orders(short):
+                return found[self.order]
         found = readings(short)
         if not found and self._given_order == "ymd":
             found = named_readings(short)

@@ -7,8 +7,9 @@ import re
 from typing import Final, NamedTuple
 
 from .columns import FIELDS, field_named, has_value
+from .csv_layout import columns_in
 from .kcat import KCAT_FIELDS
-from .rows import columns_in, first_value
+from .rows import first_value
 
 
 class InputFormat(NamedTuple):
@@ -19,6 +20,8 @@ class InputFormat(NamedTuple):
     """The `cute` command that takes the input; empty if there is none."""
     is_rows: bool = False
     """True if the suggested `command` needs the `--rows` option."""
+    needs_encoding: bool = False
+    """True if it also needs `--encoding`."""
 
 
 _OBJECTS: Final = {
@@ -37,9 +40,10 @@ _OBJECTS: Final = {
 PLAIN_TEXT: Final = InputFormat("it is plain text", command="produce")
 _OTHER_OBJECT: Final = InputFormat("it is an object with other fields", command="produce")
 _LAID_OUT: Final = InputFormat("it is JSON, but not one object per line", is_rows=True)
-_NOT_UTF8: Final = InputFormat("it is not UTF-8 (perhaps windows-1252)", is_rows=True)
+_NOT_UTF8: Final = InputFormat("it is not UTF-8", is_rows=True, needs_encoding=True)
 _ARRAY: Final = InputFormat("it is an array, not an object", is_rows=True)
 
+_ADJACENT: Final = re.compile(rb"\}\r?\{")
 _CONTAINER_LINE: Final = re.compile(rb"[0-9]{4}-[0-9-]{5}T\S+ (stdout|stderr) [FP] ")
 _CONTAINER_TEXT: Final = InputFormat(
     "it is a container log line",
@@ -70,7 +74,7 @@ def is_exported_record(line: bytes) -> bool:
         return False
     try:
         value = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     fields = value.keys() - {"append_time"} if isinstance(value, dict) else set()
     return {"offset", "timestamp", "headers"} <= fields <= FIELDS
@@ -85,7 +89,7 @@ def is_multiline_json(lines: list[bytes]) -> bool:
         json.loads(first)
     except json.JSONDecodeError as error:
         return error.pos == len(error.doc)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     return False
 
@@ -114,7 +118,7 @@ def _format_of_line(line: bytes, *, is_first: bool) -> InputFormat | None:
         shape = json.loads(line)
     except UnicodeDecodeError:
         return _NOT_UTF8 if line.endswith((b"}", b"]")) else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _format_of_text(line, is_first=is_first)
     if isinstance(shape, list):
         return _ARRAY
@@ -132,7 +136,7 @@ def _format_of_text(line: bytes, *, is_first: bool) -> InputFormat | None:
     if line.startswith(b"["):
         return _ARRAY
     if line.startswith(b"{"):
-        return None if line.endswith(b"}") and b"}{" not in line else _LAID_OUT
+        return None if line.endswith(b"}") and not _ADJACENT.search(line) else _LAID_OUT
     names = columns_in(line) if is_first else []
     if not names:
         return PLAIN_TEXT

@@ -42,7 +42,7 @@ class Doubts:
             )
 
     def _reason(self, row: list[str], line: str) -> str | None:
-        if row == self._heading:
+        if row == self._heading:  # of one column
             return "repeats the header"
         first = row[0].strip()
         if not first and "".join(row).isspace() and '"' not in line:

@@ -14,7 +14,7 @@ import msgspec
 
 from cute_logger.client import Record
 from cute_logger.client.protocol.wire import json_shape
-from cute_logger.client.record import TIMESTAMP_MAX
+from cute_logger.client.record import TIMESTAMP_MAX, known_ms
 from cute_logger.common.headers import to_mapping
 from cute_logger.common.moments import due_header
 
@@ -47,7 +47,7 @@ def parse_kcat_line(line: bytes) -> tuple[Record, bytes, str] | None:
         return None
     try:
         shape = json.loads(line.decode(errors="surrogateescape"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not (isinstance(shape, dict) and shape.keys() >= KCAT_FIELDS):
         return None
@@ -60,7 +60,7 @@ def parse_kcat_line(line: bytes) -> tuple[Record, bytes, str] | None:
         _to_bytes(message.payload),
         _to_bytes(message.key),
         headers,
-        None if message.ts < 0 else message.ts,
+        None if message.ts < 0 else known_ms(message.ts),
         # The client checks and rewrites a due time, unless an offset marks the record as a copy.
         message.offset if due_header(headers) else None,
     )

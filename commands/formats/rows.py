@@ -8,22 +8,17 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from io import StringIO
-from typing import IO, Final, NamedTuple
+from typing import IO, Final
 
 from . import CHUNK_BYTES, LINE_BYTES_MAX
 from .columns import has_value, record_converter
+from .csv_layout import NO_OPTIONS, InvalidRows, Layout, LayoutOptions, read_layout
 from .doubts import Doubts
-from .titles import Title, find_second_header, find_title, lacks_header
 
 _ROW_CHARS_MAX: Final = LINE_BYTES_MAX
 """Longest CSV row that becomes a value. As JSON it is longer still, and would fit in no record."""
 _RECORD_ROW_CHARS_MAX: Final = 4 * LINE_BYTES_MAX
 """Longest CSV row with the fields of a record, which doubled quotes and escapes can lengthen."""
-_SEPARATORS: Final = ",;\t|"
-_NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
-_HEADING: Final = re.compile(rf"(?=[\w\"]){_NAME}([{_SEPARATORS}]){_NAME}(?:\1{_NAME})*")
-_FOR_EXCEL: Final = re.compile(r'"?sep=(.)"?[\r\n]*')
-"""Matches the `sep=` line with which Excel declares the separator before the CSV header."""
 _STRING: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 _LITERAL: Final = re.compile(
     r"true|false|null|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"
@@ -38,30 +33,20 @@ line breaks, so this never matches inside one.
 """
 
 
-class InvalidRows(Exception):
-    """The input is neither valid CSV nor valid JSON; the text says where."""
-
-
 def first_value(text: bytes) -> object:
     """Parse the first JSON value in `text`, which may span lines; None if it is incomplete."""
     try:
         return json.loads(next(_json_values(StringIO(text.decode(errors="replace")))))
-    except (InvalidRows, StopIteration):
+    except InvalidRows, StopIteration:
         return None
 
 
-def columns_in(line: bytes) -> list[str]:
-    """Return the column names if the line looks like a CSV header, else an empty list."""
-    try:
-        text = line.decode()
-    except UnicodeDecodeError:
-        text = line.decode("cp1252", "replace")
-    found = _HEADING.fullmatch(text.strip("\r"))
-    return next(csv.reader([found[0]], delimiter=found[1])) if found else []
-
-
 def parse_rows(
-    text: IO[str], note: Callable[[str], None], *, as_records: bool = False
+    text: IO[str],
+    note: Callable[[str], None],
+    *,
+    as_records: bool = False,
+    options: LayoutOptions = NO_OPTIONS,
 ) -> Iterator[str]:
     """Yield each row or value as JSON; `note` gets remarks for the user. Raises InvalidRows.
 
@@ -70,11 +55,16 @@ def parse_rows(
     start = text.read(CHUNK_BYTES)
     beginning = start.lstrip()
     text.seek(0)
-    if _is_json(beginning):
+    if "\0" in beginning[:2]:
+        raise InvalidRows(
+            "the input begins with a NUL character: it is binary, UTF-32, or UTF-16 without a"
+            " byte-order mark. Save it as UTF-8"
+        )
+    if options.header_line is None and _is_json(beginning):
         yield from _json_values(text)
         return
     try:
-        yield from _csv_rows(text, note, as_records)
+        yield from _csv_rows(text, note, as_records, options)
     except InvalidRows as error:
         if not (found := _JSON_AFTER_COMMENT.match(beginning)):
             raise
@@ -113,7 +103,7 @@ def _json_values(text: IO[str]) -> Iterator[str]:
             continue
         try:
             end = decode(part, at)[1] if sign else len(part)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             end = len(part)
         if end < len(part):  # a number at the end may be incomplete
             count += 1
@@ -129,87 +119,13 @@ def _json_values(text: IO[str]) -> Iterator[str]:
             part, at, is_all = part[at:] + (more or "\n"), 0, not more
 
 
-class _Layout(NamedTuple):
-    separator: str
-    is_spaced: bool
-    """True if a space follows each separator of the header."""
-    skipped: int
-    """Number of lines that are not part of the table: `sep=`, and a title."""
-
-
-def _read_layout(text: IO[str], note: Callable[[str], None], as_records: bool) -> _Layout:
-    """Return the layout of CSV, judging by its beginning; leave `text` at its start."""
-    lines = enumerate(iter(lambda: text.readline(CHUNK_BYTES), ""), 1)
-    number, first = next((each for each in lines if each[1].strip("\r\n")), (0, ""))
-    if named := _FOR_EXCEL.fullmatch(first):
-        layout, others = _Layout(named[1], False, number), ""
-    else:
-        separator = max(_SEPARATORS, key=_unquoted(first).count)
-        layout = _Layout(separator, _is_spaced(first, separator), 0)
-        others = _SEPARATORS.replace(separator, "")
-    text.seek(0)
-    beginning = text.read(CHUNK_BYTES)
-    text.seek(0)
-    end = -1 if len(beginning) == CHUNK_BYTES else None  # the last line may be incomplete
-    sample = StringIO(beginning, newline="").readlines()[layout.skipped : end]
-    is_known = as_records and _begins_with_values(sample, layout)
-    title = (
-        None if is_known else find_title(sample, layout.separator, others, as_records=as_records)
-    )
-    if title is not None:
-        header, skipped = sample[title.line_count], layout.skipped + title.line_count
-        note(_title_note(title, header, skipped + 1))
-        if not title.is_certain:
-            return layout
-        layout = _Layout(
-            title.separator, not named and _is_spaced(header, title.separator), skipped
-        )
-        del sample[: title.line_count]
-    if not is_known and lacks_header(sample, layout.separator):
-        note(
-            "the first row looks like data, but is read as the header and not stored."
-            " If the file has no header, add a first line with the names of the columns"
-        )
-    elif (index := find_second_header(sample, layout.separator)) is not None:
-        number = layout.skipped + index + 1
-        note(f"line {number} looks like a second header or units, and becomes a record")
-    return layout
-
-
-def _begins_with_values(sample: list[str], layout: _Layout) -> bool:
-    """Return whether the first row is a header that `cute import` accepts."""
-    rows = csv.reader(sample, delimiter=layout.separator, skipinitialspace=layout.is_spaced)
-    return has_value(next(filter(any, rows), []))
-
-
-def _title_note(title: Title, header: str, line_number: int) -> str:
-    where = f"line {line_number}, {header.strip()!r:.100}"
-    if not title.is_certain:
-        first = f"{title.text!r:.100}" if title.text else "an empty row"
-        return (
-            f"{first} is read as the header, although {where}, looks like one."
-            f" If it is a title, remove it: tail -n +{line_number}"
-        )
-    what = f"{title.text!r:.100} as a title, and all else" if title.text else "the empty rows"
-    return f"skipped {what} above the header in {where}"
-
-
-def _unquoted(line: str) -> str:
-    return re.sub('"[^"]*"', "", line)
-
-
-def _is_spaced(header: str, separator: str) -> bool:
-    bare = _unquoted(header)
-    return 0 < bare.count(separator) == bare.count(f"{separator} ")
-
-
 class _Reader:
     """The rows of a CSV file, with the line in which the current one ends.
 
     The module `csv` limits only a field, so the lines of a row are limited here, as they are read.
     """
 
-    def __init__(self, text: IO[str], layout: _Layout, *, as_records: bool) -> None:
+    def __init__(self, text: IO[str], layout: Layout, *, as_records: bool) -> None:
         self.line = ""
         self.line_number = layout.skipped
         self._row_chars = 0
@@ -238,9 +154,11 @@ class _Reader:
             yield line
 
 
-def _csv_rows(text: IO[str], note: Callable[[str], None], as_records: bool) -> Iterator[str]:
+def _csv_rows(
+    text: IO[str], note: Callable[[str], None], as_records: bool, options: LayoutOptions
+) -> Iterator[str]:
     csv.field_size_limit(LINE_BYTES_MAX)
-    layout = _read_layout(text, note, as_records)
+    layout = read_layout(text, options, note, as_records=as_records)
     reader = _Reader(text, layout, as_records=as_records)
     try:
         yield from _table_rows(reader, note, as_records)
@@ -275,6 +193,11 @@ def _table_rows(reader: _Reader, note: Callable[[str], None], as_records: bool) 
         if _is_empty(row, reader.line, names, as_records):
             empty += bool(row) or len(names) == 1
             continue
+        if row == heading and len(row) > 1:
+            raise InvalidRows(
+                f"line {reader.line_number} repeats the header: remove it, or load each file"
+                " separately"
+            )
         doubts.examine(row, reader.line, reader.line_number)
         count += 1
         yield json.dumps(convert(dict(zip(names, row, strict=False))), ensure_ascii=False)

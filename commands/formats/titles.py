@@ -1,7 +1,7 @@
 """Recognition of a title, and of other lines above the header of a CSV file.
 
 A narrow first line can also be the header: of one column, or of columns without names. So a title
-is certain only with further evidence, and the caller keeps the first line in all other cases.
+is certain only with further evidence, and the caller skips no other.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import dropwhile, islice, pairwise
 from typing import Final, NamedTuple
 
 from .columns import has_value
@@ -30,12 +30,17 @@ _KINDS: Final = {
         r"(?:\d{1,4}[-/.]\d\d?[-/.]\d{1,4}|\d{4}-\d\d|\d\d?[-/ ][^\W\d]{3,9}[-/ ]\d{2,4}"
         r"|[^\W\d]{3,9} \d\d?, \d{4})(?:[T, ].*)?"
     ),
+    "time": re.compile(r"\d\d?:\d\d(?::\d\d)?"),
+    "range": re.compile(r"\d+(?: ?- ?\d+|\+)"),
+    "percentage": re.compile(r"[-+]?\d[\d.,]* ?%"),
     "quantity": _QUANTITY,
     "address": re.compile(r"[^\s@]++@\S++|https?://\S++"),
     "uuid": re.compile(r"(?i)[\da-f]{8}(?:-[\da-f]{4}){3}-[\da-f]{12}"),
     "boolean": re.compile("(?i)true|false"),
 }
 """The forms of values, the most specific first."""
+_NUMBERS: Final = ("year", "time", "range", "percentage", "quantity")
+_LABEL: Final = re.compile("[0-9]{1,9}")
 
 
 class Title(NamedTuple):
@@ -47,6 +52,8 @@ class Title(NamedTuple):
     separator: str
     """The separator of the table below."""
     is_certain: bool
+    is_plausible: bool
+    """False if the lines seem to be a header and its data."""
 
 
 class _Row(NamedTuple):
@@ -80,15 +87,17 @@ def find_title(
             header = rows[at]
             if candidate != separator and len(first) > 1 and separator in lines[header.start]:
                 continue  # a row of the first line's table, with `candidate` in a cell
-            is_certain = not _is_table(_rows(lines[: header.start], separator)) and (
+            has_data = _is_table(_rows(lines[: header.start], separator))
+            is_certain = not has_data and (
                 not "".join(lines[: header.start]).strip(" \r\n")
                 or (as_records and has_value(header.cells))
                 or _is_header(rows, at, is_own_separator=candidate == separator)
             )
             above = (lines[row.start] for row in rows[:at] if row.filled)
             text = next(above, "").strip().rstrip(candidate)
-            titles.append(Title(text, header.start, candidate, is_certain))
-    return max(titles, key=lambda each: each.is_certain, default=None)
+            is_plausible = is_certain or not (has_data or _is_list(rows, at))
+            titles.append(Title(text, header.start, candidate, is_certain, is_plausible))
+    return max(titles, key=lambda each: (each.is_certain, each.is_plausible), default=None)
 
 
 def find_second_header(lines: Sequence[str], separator: str) -> int | None:
@@ -98,6 +107,15 @@ def find_second_header(lines: Sequence[str], separator: str) -> int | None:
         return None
     labels = (cell.strip().lower() for cell in _above_quantities(rows[1], rows[2:]))
     return rows[1].start if any(each and each not in _CONSTANTS for each in labels) else None
+
+
+def find_header_below_groups(lines: Sequence[str], separator: str) -> int | None:
+    """Return the index of a second header that names all columns, if the first does not."""
+    if (index := find_second_header(lines, separator)) is None:
+        return None
+    first, second, *_ = (row for row in _rows(lines, separator) if row.filled)
+    is_complete = _has_only_names(second) and len(second.filled) == len(second.cells)
+    return index if is_complete and len(first.filled) < len(second.filled) else None
 
 
 def lacks_header(lines: Sequence[str], separator: str) -> bool:
@@ -110,12 +128,30 @@ def lacks_header(lines: Sequence[str], separator: str) -> bool:
         return False
     first, *below = rows
     # Beside a name that has numbers below it, a number is probably a name too.
-    ignored = {None, "year", "quantity"} if _has_quantities(first, below) else {None}
+    ignored = {None, *_NUMBERS} if _has_quantities(first, below) else {None}
     for column, cell in enumerate(first.cells):
         kinds = {_kind_of(other) for row in below for other in row.cells[column : column + 1]}
         if _kind_of(cell) in kinds - ignored:
             return True
     return False
+
+
+def has_numbered_columns(lines: Sequence[str], separator: str) -> bool:
+    """Return whether only the first row ends in a series of numbers, as a cross table's does."""
+    first, *below = (row for row in _rows(lines, separator) if row.filled)
+    return _ends_in_series(first) and sum(map(_ends_in_series, below)) * 2 < len(below)
+
+
+def _ends_in_series(row: _Row) -> bool:
+    """Return whether a row has names, and then years in order, or numbers at equal steps."""
+    cells = [cell.strip() for cell in dropwhile(_is_name, row.filled)]
+    if not (cells and all(map(_LABEL.fullmatch, cells))):
+        return False
+    steps = {int(right) - int(left) for left, right in pairwise(cells)}
+    if all(_kind_of(cell) == "year" for cell in cells):
+        return all(step > 0 for step in steps) or all(step < 0 for step in steps)
+    has_empty_corner = not row.cells[0].strip()
+    return len(steps) == 1 and 0 not in steps and len(cells) >= (2 if has_empty_corner else 3)
 
 
 def _kind_of(cell: str) -> str | None:
@@ -173,14 +209,23 @@ def _is_header(rows: Sequence[_Row], at: int, *, is_own_separator: bool) -> bool
     has_quantities = _has_quantities(header, below)
     if any(row.is_wide for row in titles):  # such as `Account,7`
         return has_gap and has_quantities and all(len(row.cells) < width for row in titles)
-    if len(titles) > max(2, len(below)) or sum(row.is_wide for row in below) * 2 <= len(below):
-        return False  # a list with a few remarks beside it
+    if _is_list(rows, at):
+        return False
     if is_own_separator:
         is_prose = any(cell.startswith(" ") for cell in header.cells)  # such as `Smith, John`
         return has_quantities or (has_gap and not is_prose)
     # The file can also be one column whose values contain the separator.
     is_regular = all(len(row.cells) == width for row in below)
     return has_quantities and is_regular and (has_gap or len(titles) == 1)
+
+
+def _is_list(rows: Sequence[_Row], at: int) -> bool:
+    """Return whether the rows are a list with a few remarks beside it, such as the one at `at`."""
+    above, below = (
+        sum(bool(row.filled) for row in rows[:at]),
+        [row for row in rows[at + 1 :] if row.filled],
+    )
+    return above > max(2, len(below)) or sum(row.is_wide for row in below) * 2 <= len(below)
 
 
 def _has_only_names(row: _Row) -> bool:

@@ -174,7 +174,7 @@ def _clocks_of_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
         try:
             connection.request("GET", "/livez")
             told = parsedate_to_datetime(connection.getresponse().headers["Date"])
-        except (OSError, http.client.HTTPException, TypeError, ValueError):
+        except OSError, http.client.HTTPException, TypeError, ValueError:
             continue  # unreachable, or not a node
         finally:
             connection.close()

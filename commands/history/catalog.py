@@ -121,6 +121,12 @@ class Commit(msgspec.Struct, frozen=True):
     was copied.
     """
 
+    def aging_from(self, file: DataFile) -> int:
+        """Return the time from which a file's age counts: its newest timestamp, or its copy if the
+        timestamps are in seconds.
+        """
+        return max(file.max_timestamp, self.copied_at if file.has_seconds else 0)
+
     def running_maximum(self, previous: Commit | None) -> RunningMaximum:
         """Return the value of `newest` for this commit as the successor of `previous`."""
         times = [file.max_timestamp for file in self.files]
@@ -141,7 +147,7 @@ class Expiry(NamedTuple):
     """Time in ms; it removed the files that have only earlier records."""
 
     def covers(self, commit: Commit, file: DataFile) -> bool:
-        return commit.number <= self.through and file.max_timestamp < self.before
+        return commit.number <= self.through and commit.aging_from(file) < self.before
 
 
 class Marker(msgspec.Struct, frozen=True):

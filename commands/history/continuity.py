@@ -21,6 +21,7 @@ from cute_logger.client import (
     LeaseLost,
     UnknownStream,
 )
+from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.replication.model.partitions import split_partition
 
 from ..backup.location import BackupLocation, read_ahead
@@ -63,8 +64,9 @@ class Continuity:
         self._client, self._location, self._group = client, location, group
         copied = [each for each in positions if each.offset and not each.stream.startswith("@")]
         copied.sort(key=lambda each: -(each.committed_at or 0))
-        self._own = [each for each in copied if each.stream in selected]
-        self._others = [each for each in copied if each.stream not in selected][:OTHERS_MAX]
+        self._own = [each for each in copied if stored_name(each.stream) in selected]
+        others = [each for each in copied if stored_name(each.stream) not in selected]
+        self._others = others[:OTHERS_MAX]
         self.has_progress = bool(copied)
         """False for the first run, and for the first after the group was removed."""
         self._is_compared = False
@@ -117,7 +119,9 @@ class Continuity:
     async def _note(self, position: GroupPosition) -> Note:
         note = Note(1, [])  # the least that an offset above 0 suggests
         with suppress(Forbidden, LeaseLost, UnknownStream):
-            lease = await self._client.lease(self._group, position.stream, ttl_ms=1)
+            lease = await self._client.lease(
+                self._group, first_partition(position.stream), ttl_ms=1, on_gap="skip"
+            )
             note = Note.of(lease)
             await self._client.release_lease(lease)
         return note

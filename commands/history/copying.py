@@ -24,6 +24,7 @@ from cute_logger.client import (
     UnknownGroup,
 )
 from cute_logger.client.api.partial_results import RETENTION
+from cute_logger.client.internal import set_default_consistency
 
 from ..admin.state_streams import is_compacted
 from ..backup.location import BackupLocation, Folder
@@ -37,6 +38,7 @@ from .catalog import (
     catalogs_in,
     check_exclusive_writes,
 )
+from .cluster import has_tombstones
 from .continuity import Continuity
 from .parquet import Writer
 from .source import Source, last_record
@@ -75,6 +77,7 @@ async def prepare_sources(
             await asyncio.to_thread(catalog.publish)
     # This validates the pattern, and has the node catch up.
     began = (await client.read_log_page(pattern, until=0, consistency="linearizable")).index
+    set_default_consistency(client, "local")  # the session includes that page
     infos = {each.name: each for each in await client.streams(pattern)}
     parts = sorted((name.partition("@")[0], int(name.partition("@")[2] or 0)) for name in infos)
     catalogs = [Catalog(location, *each) for each in parts]
@@ -164,7 +167,7 @@ async def _stop_offset(source: Source, head: Commit | None, bounds: Page) -> int
     end = bounds.high_watermark
     if end == (head.end if head else 0) or bounds.index <= source.began:
         return end
-    later = await source.client.read_log_page(source.pattern, source.began, limit=1, max_bytes=1)
+    later = await source.client.read_log_page(source.partition, source.began, limit=1, max_bytes=1)
     if later.records:
         config = (await source.client.stream(source.name)).config
         if all(config.get(name, -1) == -1 for name in RETENTION):
@@ -180,7 +183,7 @@ async def _is_idle(source: Source, head: Commit | None, bounds: Page) -> bool:
     end = head.end if head else 0
     if source.is_system or not bounds.log_start_offset == bounds.high_watermark == end:
         return False
-    return await source.client.committed_offset(source.group, source.name) == end
+    return await source.client.committed_offset(source.group, source.partition) == end
 
 
 async def _next_empty_commit(
@@ -239,7 +242,7 @@ async def _is_noted(source: Source, head: Commit, bounds: Page) -> bool:
     if not head.last or (head.stream_id, head.end) != (bounds.stream_id, bounds.log_start_offset):
         return False
     # A disk that was rolled back to before the first copy has no note either.
-    page = await source.client.read_log_page(source.pattern, 1, limit=1)
+    page = await source.client.read_log_page(source.partition, 1, limit=1)
     if (head.stream_id, head.last.index) not in [(g.stream_id, g.through) for g in page.gaps]:
         return False
     return bounds.high_watermark > head.end or (source.info.last_timestamp or 0) <= head.copied_at
@@ -310,8 +313,10 @@ async def _with_facts_for_replay(source: Source, head: Commit | None, commit: Co
         was_compacted, late_at = was_compacted or head.was_compacted, head.late_at
         known = sum(f.records for f in commit.files) + sum(high - low for low, high in commit.gaps)
         if late_at is None and known < commit.end - commit.start:
-            is_late = await asyncio.to_thread(source.catalog.is_late, head, source.info.config)
-            late_at = commit.start if is_late else None
+            info = await source.cluster.stream(source.partition)  # as it is after the reads
+            if not has_tombstones(info, head.stream_id, commit.start):
+                is_late = await asyncio.to_thread(source.catalog.is_late, head, info.config)
+                late_at = commit.start if is_late else None
     return replace(
         await asyncio.to_thread(source.catalog.with_summaries, commit, head),
         indexes=await source.cluster.indexes(source.name),
@@ -339,6 +344,6 @@ async def _removed_ranges(
     holes = ((low, min(high, log_start)) for low, high in zip(starts, offsets, strict=False))
     gaps = [(low, high) for low, high in holes if low < high]
     if gaps and is_compacted(await source.client.stream(source.name)):
-        page = await source.client.read_log_page(source.pattern, after, limit=1)
+        page = await source.client.read_log_page(source.partition, after, limit=1)
         return gaps[:1] if any(gap.why == "trim" for gap in page.gaps) else []
     return gaps

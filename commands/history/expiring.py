@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date, timedelta
@@ -25,18 +24,15 @@ class ExpiryResult:
     """Number of old files that were gone already, and count as expired from now on."""
     kept: int = 0
     """Number of files that have old records, and stay because they also have younger ones."""
+    misdated: int = 0
+    """Number of files that seem old only because their timestamps are in seconds, and stay."""
     errors: list[str] = field(default_factory=list)
 
 
-def expire(
-    catalog: Catalog,
-    before: int,
-    done: ExpiryResult,
-    *,
-    is_dry_run: bool,
-    warn: Callable[[str], None] | None = None,
-) -> None:
+def expire(catalog: Catalog, before: int, done: ExpiryResult, *, is_dry_run: bool) -> None:
     """Remove the files whose records are all from before `before`, and count them in `done`.
+
+    The age of a file with timestamps in seconds counts from its copy.
 
     The expiry is recorded first, so a run may be killed at any step. Commits stay, and so do files
     without a readable commit. Raises StorageError, OSError.
@@ -51,16 +47,13 @@ def expire(
         for file in commit.files:
             if file.max_timestamp >= before:
                 done.kept += file.min_timestamp < before and file.name in present
-            elif file.name in present:
+            elif commit.aging_from(file) >= before:
+                done.misdated += file.name in present
+            elif file.name not in present:
+                done.missing += not any(each.covers(commit, file) for each in earlier)
+            else:
                 _check_age(catalog, file, before)
                 old.append(file)
-            else:
-                done.missing += not any(each.covers(commit, file) for each in earlier)
-    if warn and (suspect := next((file for file in old if file.has_seconds), None)):
-        warn(
-            f"{suspect.name} expires because its timestamps are in 1970. They look like seconds"
-            " instead of milliseconds, so its records may be recent"
-        )
     if not is_dry_run and (old or done.missing or len(chain.breaks) > len(done.errors)):
         catalog.record_expiry(Expiry(chain.commits[-1].number, before))
         list(read_ahead(catalog.location.remove, (file.name for file in old), lambda _: 0))

@@ -112,7 +112,7 @@ def describe_generations(
                 )
             elif catalog.staged_path(commit, position) in staged:
                 generation.problems.append(f"{file.name} is not published yet: run the copy again")
-            elif min(commit.copied_at, file.max_timestamp) < expired_before or any(
+            elif min(commit.copied_at, commit.aging_from(file)) < expired_before or any(
                 each.covers(commit, file) for each in expiries
             ):
                 generation.expired += 1

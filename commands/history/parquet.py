@@ -123,7 +123,8 @@ def _to_records(batch: Any) -> list[Record]:
     ends = accumulate(batch["headers"].value_lengths().tolist(), initial=0)
     lists = [pairs[start:end] for start, end in pairwise(ends)]
     ms, offsets = _timestamps(batch).tolist(), batch["offset"].tolist()
-    return [*map(Record, value, key, repeat(None), ms, offsets, lists)]
+    indexes = batch["raft_index"].tolist()
+    return [*map(Record, value, key, repeat(None), ms, offsets, lists, repeat(None), indexes)]
 
 
 def newest_timestamp(content: IO[bytes]) -> int:

@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 import xxhash
+from msgspec.structs import replace
 
 from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Record, StreamInfo
 from cute_logger.client.internal import caller_of, default_timeout_s
+from cute_logger.client.partitions import first_partition
 from cute_logger.client.transport.transfer_size import TransferSize
 
 from .catalog import Catalog, Commit, DataFile, LastRecord, MissingFile
@@ -71,12 +73,13 @@ class Source:
 
     @property
     def name(self) -> str:
+        """The stored name, which for a first partition is also that of its topic."""
         return self.catalog.name
 
     @property
-    def pattern(self) -> str:
-        """The pattern that selects this partition alone."""
-        return f"{self.catalog.stream}@{self.catalog.partition}"
+    def partition(self) -> str:
+        """The name, and the pattern, by which calls address this partition alone."""
+        return first_partition(self.name)
 
     @property
     def is_system(self) -> bool:
@@ -85,7 +88,7 @@ class Source:
 
     async def bounds(self) -> Page:
         """Return the stream's current id and offsets; no later read is older than these."""
-        return await self.client.read_page(self.name, -1, limit=1, consistency="linearizable")
+        return await self.client.read_page(self.partition, -1, limit=1, consistency="linearizable")
 
     async def pages(self, after: int, start: int) -> AsyncIterator[list[Record]]:
         """Yield the records after a Raft index and from an offset on, with their Raft indexes."""
@@ -94,13 +97,27 @@ class Source:
         while True:
             with size.measuring():
                 page = await self.client.read_log_page(
-                    self.pattern, after, within=within, limit=PAGE["limit"], max_bytes=size.bytes
+                    self.partition, after, within=within, limit=PAGE["limit"], max_bytes=size.bytes
                 )
             if records := [each for each in page.records if each.offset >= start]:
                 yield records
             if not page.more:
                 return
             after, within = page.next, page.within
+            if within is not None and page.records and not records:
+                after, within = page.records[-1].index, None
+                async for records in self._rest_of_entry(after, start):
+                    yield records
+
+    async def _rest_of_entry(self, index: int, start: int) -> AsyncIterator[list[Record]]:
+        """Yield one entry's records from an offset on. That of a restore has a whole stream."""
+        page = await self.client.read_log_page(self.partition, 0, index, limit=1, order="desc")
+        end = page.records[0].offset + 1 if page.records else 0
+        async for records in self._read_by_offset(await self.bounds(), start, end):
+            if records:
+                yield [
+                    replace(each, stream=page.records[0].stream, index=index) for each in records
+                ]
 
     async def record_progress(
         self, stream_id: str | None, offset: int, head_number: int, *commits: Commit | None
@@ -117,7 +134,7 @@ class Source:
         while not self.is_system:
             try:
                 # The lease only makes the update atomic; it holds until another run takes it.
-                lease = await self.client.lease(self.group, self.name, ttl_ms=1)
+                lease = await self.client.lease(self.group, self.partition, ttl_ms=1, on_gap="skip")
                 number, noted = Note.of(lease)
                 if not 0 < number <= head_number:
                     await asyncio.to_thread(self.catalog.check_head, number, self.group)
@@ -127,7 +144,7 @@ class Source:
                 text = " ".join([str(offset), str(max(number, head_number)), *tokens[:_TOKENS_MAX]])
                 if (text, stream_id) != (lease.metadata, lease.stream_id):
                     await self.client.commit_offset(
-                        *(self.group, self.name, offset),
+                        *(self.group, self.partition, offset),
                         lease=lease,
                         stream_id=stream_id,
                         metadata=text,
@@ -171,7 +188,7 @@ class Source:
         while start < min(end, bounds.high_watermark):
             try:
                 page = await self.client.read_page(
-                    self.name, start, until=end, stream_id=bounds.stream_id, **PAGE
+                    self.partition, start, until=end, stream_id=bounds.stream_id, **PAGE
                 )
             except OffsetTrimmed as trimmed:
                 start = trimmed.log_start_offset

@@ -57,7 +57,7 @@ class Writers:
             listing = subprocess.run(  # noqa: S603  # no shell
                 [program, "-nPw", "-Ffati"], capture_output=True, timeout=_LSOF_TIMEOUT_S
             ).stdout
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError, subprocess.TimeoutExpired:
             return None
         return {*map(int, _WRITTEN_FILE.findall(listing))} if listing else None
 

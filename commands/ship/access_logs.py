@@ -113,6 +113,6 @@ def _ip_address(word: str) -> str | None:
 def _is_address(text: str) -> bool:
     try:
         socket.inet_pton(socket.AF_INET6 if ":" in text else socket.AF_INET, text.partition("%")[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True

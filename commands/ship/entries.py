@@ -10,7 +10,7 @@ from enum import IntEnum
 from typing import Any
 
 from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
-from cute_logger.client.record import Record
+from cute_logger.client.record import Record, known_ms
 from cute_logger.client.transport.transfer_size import TransferSize
 from cute_logger.common.units import MiB
 from cute_logger.storage.batches.record import Row
@@ -25,7 +25,7 @@ class Source:
     host: str
     zone: tzinfo | None = None
     encoding: str | None = None
-    """The encoding of text without a byte-order mark; None for UTF-8, or else Windows-1252."""
+    """The encoding of text without a byte-order mark; None for UTF-8."""
     has_arrival_times: bool = True
     """Whether an undated line gets the current time as its field `time`."""
     dates_by_file: bool = False
@@ -43,6 +43,8 @@ class Source:
     """A function to call when lines seem to have the prefix of those commands."""
     on_missed_level: Callable[[], None] | None = None
     """A function to call when a line gets no level, but seems to be a warning or an error."""
+    on_invalid_text: Callable[[], None] | None = None
+    """A function to call when a line has bytes that are invalid in its encoding."""
 
 
 class Flush(IntEnum):
@@ -74,7 +76,7 @@ class Batch:
 
     def add(self, row: Row) -> bool:
         _, value, headers, ms = row
-        self.records.append(Record(value, None, headers, ms))
+        self.records.append(Record(value, None, headers, ms and known_ms(ms)))
         self._bytes += len(value or b"")
         return True
 

@@ -135,7 +135,7 @@ class FileSender(ResumingSender):
             time.sleep(POLL_S)
             try:
                 is_quiet = all(each.is_unchanged() for each in polled)
-            except (OSError, FileChanged):
+            except OSError, FileChanged:
                 return True
             if self._copies.waiting or not is_quiet or self._list()[0] != listing:
                 return True
@@ -258,31 +258,52 @@ class FileSender(ResumingSender):
     def _open_neighbours(
         self, positions: list[Position], listing: dict[tuple[int, int], Listed], *, by_content: bool
     ) -> bool:
-        """Open the unlisted files that continue these positions; return whether there are any."""
+        """Open the unlisted files that continue these positions, and those rotated after them.
+
+        Return whether there are any.
+        """
         count, sent = len(self._files), listing.keys() | self._files.keys()
         for folder, wanted in by_folder(positions).items():
             neighbours = Neighbours(folder, wanted, sent, self._positions)
+            found: list[tuple[Position, LogFile]] = []
             for position in wanted:
                 file = neighbours.renamed(position)
                 if file is None and by_content:
                     file = neighbours.copy(position, self._writers)
-                if file is None or file.key in self._files:
-                    continue
-                name = os.fsdecode(position.name)
-                if not position.is_retired:
-                    for path in neighbours.unsent_after(file):
-                        self._warn_once(
-                            f"{path} is not sent: name it if it was rotated from {name}"
-                        )
-                is_renamed = file.inode == position.inode
-                may_grow = is_renamed and not file.is_gzip and file.idle_s < MOVED_S
-                if may_grow or not _is_sent(file, position):
-                    listed = Listed(file.listed.path, name, is_sibling=not is_renamed)
-                    with suppress(OSError):
-                        self._files[file.key] = file = LogFile(file.key, listed, keeps_open=True)
-                        if is_renamed:
-                            file.listed = listed._replace(path=os.fsdecode(position.path))
+                if file is not None and file.key not in self._files:
+                    found.append((position, file))
+                    self._open_continuation(file, position)
+            self._open_later_generations(neighbours, found)
         return len(self._files) > count
+
+    def _open_continuation(self, file: LogFile, position: Position) -> None:
+        """Open a renamed file if it may have more to send, and a copy so that its name is kept."""
+        is_renamed = file.inode == position.inode
+        may_grow = not file.is_gzip and file.idle_s < MOVED_S
+        if not is_renamed or may_grow or not _is_sent(file, position):
+            listed = Listed(file.listed.path, os.fsdecode(position.name), is_sibling=not is_renamed)
+            with suppress(OSError):
+                self._files[file.key] = file = LogFile(file.key, listed, keeps_open=True)
+                if is_renamed:
+                    file.listed = listed._replace(path=os.fsdecode(position.path))
+
+    def _open_later_generations(
+        self, neighbours: Neighbours, found: list[tuple[Position, LogFile]]
+    ) -> None:
+        """Open the unsent files that are named like one of those that were `found`."""
+        by_age = sorted(found, key=lambda each: each[1].written_at)
+        newest = {position.name: position for position, _ in by_age}
+        for position, rotated in by_age:
+            if position.is_retired and position is not newest[position.name]:
+                continue
+            if position.is_retired:  # an older file may have lost its position
+                since = max(rotated.written_at, time.time() - FORGET_S)
+            else:  # of files that begin alike, a later one may have been found
+                since = min(rotated.written_at, position.written_at)
+            name = os.fsdecode(position.name)
+            for file in neighbours.named_like(rotated, name, max(since, position.since)):
+                if self._files.setdefault(file.key, file) is not file:
+                    file.close()
 
     def _is_wanted(self, listed: Listed) -> bool:
         """Return False for a sibling that was rotated before its path was first sent."""
@@ -345,10 +366,7 @@ class FileSender(ResumingSender):
             try:
                 self._send_file(file, position, file in rotated)
             except (OSError, NotPlainText) as error:
-                if file.listed.is_sibling and not file.is_listed:  # nobody has named it
-                    self._warn_once(f"{file.listed.path}: {error_text(error)}")
-                else:
-                    errors[file.listed.path] = error_text(error)
+                errors[file.listed.path] = error_text(error)
             finally:
                 file.drop_buffer()
             if file in self._backlog and (file in rotated or file.idle_s >= MOVED_S):

@@ -137,7 +137,7 @@ def hidden_by_errors(patterns: Sequence[str]) -> list[str]:
                     os.stat(f"{path}/." if below else path)
                     if is_searched:
                         os.scandir(path).close()
-                except (FileNotFoundError, NotADirectoryError):
+                except FileNotFoundError, NotADirectoryError:
                     pass
                 except OSError as error:
                     warnings.add(f"{path.rstrip('/')} is skipped: {error.strerror}")
@@ -279,7 +279,7 @@ class LogFile:
                 self._buffer_end += len(piece)
         except NotPlainText as error:
             self.damage = error
-        except (OSError, FileChanged):
+        except OSError, FileChanged:
             self.drop_buffer()
             raise
         return self._buffer[:size]

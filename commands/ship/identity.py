@@ -117,7 +117,7 @@ def _inherit(file: LogFile, position: Position) -> Position | None:
 
 def _inherit_part(file: LogFile, position: Position) -> Position | None:
     """Return the end of a copy that lacks lines which were sent between copying and truncating."""
-    if not _is_part_of(file, position):
+    if not is_part_of(file, position):
         return None
     path, age_s = os.fsdecode(position.path), position.written_at - file.written_at
     if _is_rotation_of(file, position):
@@ -138,7 +138,7 @@ def _inherit_part(file: LogFile, position: Position) -> Position | None:
     return replace(position, offset=end, heads=file.heads(), checksum=file.checksum(end))
 
 
-def _is_part_of(file: LogFile, position: Position) -> bool:
+def is_part_of(file: LogFile, position: Position) -> bool:
     heads = file.heads()
     return bool(heads) and heads == position.heads[: len(heads)] and file.length() < position.offset
 
@@ -148,7 +148,7 @@ def is_being_rewritten(file: LogFile, positions: Positions) -> bool:
     path = os.fsencode(file.listed.path)
     is_recent = file.idle_s < REWRITING_S
     return is_recent and any(
-        each.path == path and _is_part_of(file, each) for each in positions.resembling(file)
+        each.path == path and is_part_of(file, each) for each in positions.resembling(file)
     )
 
 

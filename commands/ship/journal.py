@@ -24,12 +24,14 @@ import msgspec
 
 from cute_logger.client.record import Record
 from cute_logger.common.units import KiB, MiB
-from cute_logger.node.log_lines.fields import IGNORED, StandardFields, as_utf_8
+from cute_logger.node.log_lines.fields import IGNORED, StandardFields
 from cute_logger.node.log_lines.parsing import Entry, LineParser
 from cute_logger.node.log_lines.times import Clock
+from cute_logger.node.log_lines.unicode import as_utf_8
 
 from .entries import Batch, Flush, Source
 from .joining import Joiner, entries_of
+from .reader import recode
 from .records import RecordBuilder
 from .sender import TRACEBACK_S
 
@@ -84,7 +86,7 @@ class Journal:
 
     def entries(
         self, units: Sequence[str], after: str = "", boot: str = ""
-    ) -> Generator[JournalEntry, None, None]:
+    ) -> Generator[JournalEntry]:
         """Yield the entries that follow the cursor `after`; `units` and `boot` select some."""
         selection = [f"--unit={each}" for each in units] + ([f"_BOOT_ID={boot}"] if boot else [])
         with closing(self._lines("--all", *selection, cursor=after)) as lines:
@@ -152,7 +154,7 @@ class Journal:
 
     def _lines(
         self, *options: str, cursor: str, source: list[str] | None = None
-    ) -> Generator[bytes | _LongLine, None, None]:
+    ) -> Generator[bytes | _LongLine]:
         """Yield the lines that `journalctl` prints."""
         from tempfile import TemporaryFile  # every command would pay for it
 
@@ -255,6 +257,7 @@ class JournalReader:
         self._batch = batch
         self._joiner = Joiner(LineParser(StandardFields(), clock), source.patterns)
         self._builder = RecordBuilder(batch, source, None, clock)
+        self._encoding = source.encoding
         self._writer: object = None
         self._written_us = self._burst = 0
 
@@ -300,6 +303,8 @@ class JournalReader:
             self._burst += 1
         self._writer, self._written_us = writer, us
         text, is_valid = as_utf_8(message)
+        if self._encoding and not is_valid:  # other writers, such as systemd, use UTF-8
+            text, is_valid = as_utf_8(recode(message, self._encoding))
         return Entry(text, not is_valid, {"burst": self._burst, "time": str(us)}, origin=fields)
 
 

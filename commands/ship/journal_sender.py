@@ -222,7 +222,7 @@ class JournalSender(ResumingSender):
 class _SharedEntries:
     """A filter that leaves out the entries of boots with their own cursors.
 
-    The shared cursor moves past those too, once they are stored. Older builds resume from it.
+    The shared cursor moves past those too, once they are stored.
     """
 
     def __init__(self, own: list[dict[str, str]], check: Callable[[str], None]) -> None:

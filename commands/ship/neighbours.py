@@ -1,25 +1,25 @@
-"""The search for a partly sent file among those files of its folder that nobody has named."""
+"""The search for a log's generations among those files of its folder that nobody has named."""
 
 from __future__ import annotations
 
 import os
 import re
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from functools import cached_property
 from typing import Final
 
 from ..platforms.log_files import Writers
 from .files import DISTINCT_BYTES, DISTINCT_HEADS, FileChanged, Listed, LogFile
-from .identity import holds
+from .identity import holds, is_part_of
 from .positions import Position, Positions
 
 _TIME_STEP_S: Final = 2
 """Precision with which a copy keeps a modification time, at worst."""
 _SCANS_MAX: Final = 3
 """Most listings in one search for copies. In a busy folder, some file vanishes during each."""
-_VARYING: Final = re.compile(r"\d+|\.gz$")
+_VARYING: Final = re.compile(r"\d+")
 
 
 def by_folder(positions: Iterable[Position]) -> dict[str, list[Position]]:
@@ -71,16 +71,46 @@ class Neighbours:
         ]
         return max(copies, key=LogFile.length, default=None)
 
-    def unsent_after(self, rotated: LogFile) -> Iterator[str]:
-        """Yield the paths of later files without a position, whose names differ only in numbers."""
-        shape = _VARYING.sub("", rotated.listed.path)
+    def named_like(self, rotated: LogFile, name: str, since: float) -> list[LogFile]:
+        """Return the unsent generations of the log `name` that are named like `rotated`.
+
+        Files that were last written before `since` are left out.
+        """
+        stem = os.path.splitext(os.path.basename(name))[0]
+        shape = _shape(rotated.basename, stem)
+        own = [each for each in self._positions.by_id.values() if each.name == os.fsencode(name)]
+        found = []
         for path in sorted(self._paths.values()):
             is_other = rotated.listed.path not in (path, path.removesuffix(".gz"))
-            is_alike = is_other and _VARYING.sub("", path) == shape
-            if is_alike and (file := self._read(path, rotated.written_at)) and file.heads():
-                candidates = self._positions.resembling(file)
-                if not any(_holds(file, each) for each in candidates):
-                    yield path
+            if not is_other or _shape(os.path.basename(path), stem) != shape:
+                continue
+            file = self._read(path, since)
+            with suppress(OSError):
+                if file and file.heads() and self._adopt(file, name, own):
+                    found.append(file)
+        return found
+
+    def _adopt(self, file: LogFile, name: str, own: list[Position]) -> bool:
+        """Open a file as a generation of the log `name`, unless it is sent or found in another way.
+
+        A file that continues a position takes its path, since few bytes identify no copy.
+        """
+        alike = [*self._positions.in_inode(file.inode), *self._positions.resembling(file), *own]
+        if any(_lacks_last_lines(file, each) for each in alike):
+            return False
+        path = file.listed.path
+        if held := [each for each in alike if each.offset and _holds(file, each)]:
+            position = max(held, key=lambda each: each.offset)
+            if (
+                position not in own
+                or position.inode == file.inode
+                or position.offset == file.length()
+            ):
+                return False
+            path = os.fsdecode(position.path)
+        file.keep_open()
+        file.listed = Listed(path, name, is_sibling=True, version=file.version)
+        return True
 
     @cached_property
     def _by_head(self) -> dict[int, list[LogFile]]:
@@ -116,6 +146,16 @@ class Neighbours:
         except OSError:
             return None
         return file
+
+
+def _shape(basename: str, stem: str) -> list[str]:
+    """Return a name without its numbers, except those in the log's own `stem`, as in web1."""
+    return [_VARYING.sub("0", part) for part in basename.removesuffix(".gz").split(stem, 1)]
+
+
+def _lacks_last_lines(file: LogFile, position: Position) -> bool:
+    """Return whether the file was copied before the last lines of a position were written."""
+    return file.written_at <= position.written_at and is_part_of(file, position)
 
 
 def _holds(file: LogFile, position: Position) -> bool:

@@ -21,6 +21,7 @@ from cute_logger.client.errors import InvalidRequest, Refused, StreamExists, Unk
 from cute_logger.client.models.conditions import Unchanged
 from cute_logger.client.models.groups import TxAppend
 from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.client.record import Record
 from cute_logger.client.sync_client import Client
 
@@ -58,13 +59,13 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     cursor: str = ""
     """For the journal, the last entry that is stored, in the order of `journalctl`."""
     boots: Boots | None = None
-    """For a folder of journal files. Older builds drop this field when they move `cursor`."""
+    """For a folder of journal files. A position without it gets one from `cursor`."""
     stream_ids: tuple[str | None, str | None] = (None, None)
     """Ids of the stream of lines and that of positions. A restore of the cluster changes both."""
 
 
 def positions_stream(stream: str) -> str:
-    return f"{stream.replace('@', '.at.')}.positions"
+    return f"{stored_name(stream).replace('@', '.at.')}.positions"
 
 
 class Positions:
@@ -72,7 +73,8 @@ class Positions:
 
     def __init__(self, log: Client, stream: StreamInfo, host: str, suffix: str = "") -> None:
         self._log, self._stream = log, stream
-        self._name = positions_stream(stream.name)
+        name = positions_stream(stream.name)
+        self._partition = first_partition(name)
         self._host = f"{quote(host, '', errors='replace')}{suffix}/".encode()
         self.by_id: dict[str, Position] = {}
         self.active: dict[str, Position] = {}
@@ -82,13 +84,16 @@ class Positions:
         self.changes: dict[bytes, bytes | None] = {}
         self._written: dict[bytes, int] = {}
         try:
-            page = log.read_page(self._name, limit=1, consistency="linearizable")
+            page = log.read_page(self._partition, limit=1, consistency="linearizable")
         except UnknownStream:
             with suppress(StreamExists):
-                log.create_stream(self._name, _CONFIG)
-            page = log.read_page(self._name, limit=1, consistency="linearizable")
-        if log.stream(self._name).config.get("cleanup.policy") != "compact":
-            raise InvalidRequest(f"stream {self._name} must have cleanup.policy=compact")
+                log.create_stream(name, _CONFIG)
+            page = log.read_page(self._partition, limit=1, consistency="linearizable")
+        if (
+            log.stream(self._partition, consistency="local").config.get("cleanup.policy")
+            != "compact"
+        ):
+            raise InvalidRequest(f"stream {name} must have cleanup.policy=compact")
         self._ids = stream.id, page.stream_id
         self._last_offset = page.log_start_offset - 1
         self.stale: list[Position] = []
@@ -105,7 +110,7 @@ class Positions:
         newest: dict[bytes, Record] = {}
         while True:
             page = self._log.read_page(
-                self._name,
+                self._partition,
                 self._last_offset + 1,
                 limit=5000,
                 consistency="linearizable",
@@ -155,7 +160,7 @@ class Positions:
 
     def is_replaced(self) -> bool:
         """Return whether the stream of lines was restored or recreated. Raises UnknownStream."""
-        return self._log.stream(self._stream.name).id != self._stream.id
+        return self._log.stream(self._stream.name, consistency="local").id != self._stream.id
 
     def put(self, position: Position) -> None:
         position = replace(position, stream_ids=self._ids)
@@ -177,9 +182,10 @@ class Positions:
             Unchanged(k, max(self._written.get(k, -1), self._last_offset)) for k in self.changes
         ]
         values = [Record(value, key) for key, value in self.changes.items()]
-        appends = [TxAppend(self._name, values, only_if=unchanged, stream_id=self._ids[1])]
+        appends = [TxAppend(self._partition, values, only_if=unchanged, stream_id=self._ids[1])]
         if records:
-            appends.append(TxAppend(self._stream.name, records, stream_id=self._stream.id))
+            partition = first_partition(self._stream.name)
+            appends.append(TxAppend(partition, records, stream_id=self._stream.id))
         receipt = self._log.transact(appends).appends[0]
         if receipt.first_offset == self._last_offset + 1:  # nodes scan from there for each key
             self._last_offset = receipt.last_offset

@@ -30,6 +30,14 @@ def wide_encoding(head: bytes) -> str | None:
     return None if name == "utf-8-sig" else name
 
 
+def recode(line: bytes, encoding: str) -> bytes:
+    """Convert a line to UTF-8. Its invalid bytes stay, for the parser to escape."""
+    try:
+        return line.decode(encoding, "surrogateescape").encode(errors="surrogateescape")
+    except UnicodeError:  # that handler takes no ASCII, of which ISO-2022-JP consists
+        return line
+
+
 def check_text(head: bytes) -> None:
     """Raise NotPlainText if a file begins like binary data. A crash may leave runs of NUL."""
     to_plain_text([head])  # refuses other compressions by name
@@ -99,9 +107,9 @@ class EntryReader:
         return [line.encode(self._wide) for line in text.split("\n", count)]
 
     def _recode(self, lines: list[bytes]) -> list[bytes]:
-        if not self._encoding:
-            return lines
-        return [line.decode(self._encoding, "backslashreplace").encode() for line in lines]
+        if self._wide:
+            return [line.decode(self._wide, "backslashreplace").encode() for line in lines]
+        return [recode(line, self._encoding) for line in lines] if self._encoding else lines
 
     def _add_beginning(self, data: bytes) -> int:
         """Add the whole characters of a line that exceeds the window; return their size."""

@@ -86,6 +86,14 @@ class RecordBuilder:
             _add_defaults(fields, entry.origin)
         if "level" not in fields and (prefix := CERTAIN_PREFIX.match(entry.raw)):
             self._add_stated_level(entry.raw[prefix.end() :], line)
+        if "level" not in fields or entry.is_recoded:
+            self._report_doubts(entry, fields)
+        if source.dates_by_file:
+            self._date_by_file(line)
+        self._writer.write(line, is_cut)
+
+    def _report_doubts(self, entry: Entry, fields: dict[str, Any]) -> None:
+        source = self._source
         may_lack_level = "level" not in fields and "status" not in fields  # a request has none
         if (
             may_lack_level
@@ -93,9 +101,8 @@ class RecordBuilder:
             and _SEVERE.search(entry.raw, 0, _LEVEL_BYTES_MAX)
         ):
             source.on_missed_level()
-        if source.dates_by_file:
-            self._date_by_file(line)
-        self._writer.write(line, is_cut)
+        if entry.is_recoded and source.on_invalid_text:
+            source.on_invalid_text()
 
     def _add_match(self, entry: Entry, found: dict[str, Any], line: LogLine) -> None:
         """Add the fields that a pattern has found."""

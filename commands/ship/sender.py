@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from cute_logger.client.errors import (
     BatchTooLarge,
@@ -20,6 +20,7 @@ from cute_logger.client.errors import (
 )
 from cute_logger.client.internal import blocking_caller_of
 from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.client.sync_client import Client
 from cute_logger.client.transport.compression import BodyCompression
 from cute_logger.common.health.status import MEMORY_LIMIT
@@ -38,7 +39,6 @@ CHECK_S: Final = 30.0
 """Interval at which even an idle sender looks for a restore, which may have lost its lines."""
 _RELOAD_S: Final = 3600.0
 _WARNINGS_MAX: Final = 10_000
-_Result = TypeVar("_Result")
 
 
 def prepare_for_slow_links(log: Client) -> None:
@@ -49,12 +49,12 @@ def prepare_for_slow_links(log: Client) -> None:
 
 
 class Sender:
-    """A sender of lines to one stream."""
+    """A sender of lines to one partition: of a topic, the first."""
 
     def __init__(
         self, log: Client, stream: str, source: Source, *, create: bool, warn: Callable[[str], None]
     ) -> None:
-        self._log, self._stream, self._source = log, stream, source
+        self._log, self._stream, self._source = log, first_partition(stream), source
         self._creates, self._warn = create, warn
         self._batch = Batch()
         self._outage: str | None = None
@@ -69,8 +69,8 @@ class Sender:
             if not self._creates:
                 raise
             with suppress(StreamExists):
-                self._log.create_stream(self._stream, LOG_STREAM_CONFIG)
-        info = self._log.stream(self._stream)
+                self._log.create_stream(stored_name(self._stream), LOG_STREAM_CONFIG)
+        info = self._log.stream(self._stream, consistency="local")
         if (limit := int(info.config["max.message.bytes"])) != self._batch.record_bytes_max:
             self._batch = Batch(limit)
         return info
@@ -110,20 +110,20 @@ class ResumingSender(Sender):
         self._positions: Positions
         self._warned: set[str] = set()
 
-    def _retry(self, attempt: Callable[[bool], _Result]) -> _Result:
+    def _retry[Result](self, attempt: Callable[[bool], Result]) -> Result:
         """Call `attempt` until it succeeds. It gets True if it must load the positions."""
         while True:
             if is_fresh := time.monotonic() >= self._reload_at:
                 self._reload_at = time.monotonic() + _RELOAD_S
             try:
                 return attempt(is_fresh)
-            except (FileChanged, ConditionFailed, SessionLost):
+            except FileChanged, ConditionFailed, SessionLost:
                 time.sleep(0.02)
             except BatchTooLarge:  # for a proxy, or by the escapes of JSON
                 if self._batch.window < 16 * KiB:
                     raise
                 self._batch.window //= 2
-            except (UnknownStream, RecordTooLarge):  # the stream may have changed
+            except UnknownStream, RecordTooLarge:  # the stream may have changed
                 if is_fresh:
                     raise
             except CuteError as error:

@@ -34,7 +34,7 @@ def notes(status: ClusterInfo, views: Sequence[ClusterInfo] = ()) -> Iterator[Fi
 def _fetching_nodes(
     status: ClusterInfo, views: Sequence[ClusterInfo]
 ) -> Iterator[tuple[NodeInfo, CatchUp]]:
-    """Yield each with its progress. Its own view comes first, since an older leader has none."""
+    """Yield each with its progress. Its own view comes first, because that is newer."""
     first_hand = {view.node: member_of(view, view.node) for view in views}
     for node in status.nodes:
         own = first_hand.get(node.id) or node

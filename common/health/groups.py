@@ -17,12 +17,13 @@ def gap_note(group: str, stream: str) -> Finding:
     return Finding("group_gap", reason, RUNBOOK)
 
 
-def unread_note(group: str, topic: str, partitions: Sequence[str]) -> Finding:
+def unread_note(group: str, first_partition: str, partitions: Sequence[str]) -> Finding:
+    topic = first_partition.removesuffix("@0")
     names = ", ".join(partitions[:_NAMED_MAX])
     if len(partitions) > _NAMED_MAX:
         names += f" and {len(partitions) - _NAMED_MAX} more"
     reason = (
         f"group {group} does not read {count_text(len(partitions), 'partition')} of {topic}"
-        f' ({names}); to read all, pass partition="all" to consume or work'
+        f' ({names}); to read all, pass {topic} and partition="all" to consume or work'
     )
     return Finding("group_partitions", reason, "group-partitions")

@@ -33,8 +33,8 @@ class ConnectionFault:
     """The reason why a node has no connection to a peer."""
 
     kind: str
-    """`closed` if nothing listens, `unreachable`, `tls`, `refused` by the peer, or `one_way` if the
-    peer does not connect back."""
+    """`closed` if nothing listens, `unreachable`, `tls`, `refused` by the peer or for its build, or
+    `one_way` if the peer does not connect back."""
     detail: str
     """The error, with the address."""
 

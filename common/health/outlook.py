@@ -13,13 +13,11 @@ from itertools import combinations
 from typing import Final, NamedTuple
 
 from .leadership import Voter, is_electable, majority_has_room, may_succeed, successor_rank
-from .resources import DISK_HUNG_MS, has_full_disk, refuses_appends
+from .resources import DISK_HUNG_MS, refuses_appends
 from .status import ClusterInfo, NodeInfo, member_of, voters_of
 
 ELECTABLE_MS: Final = 1_000
 """Round-trip time up to which voters elect a leader with the default timeouts."""
-_EARLIER_RELEASES: Final = tuple(f"0.{minor}." for minor in range(8))
-"""The releases whose leaders never hand over to a drained voter, and ignore a successor's links."""
 _DISKS: Final = ("full", "low", "ok")
 """The values of `NodeInfo.last_disk`, the worst first."""
 
@@ -30,7 +28,7 @@ def why_cannot_acknowledge(status: ClusterInfo, node: NodeInfo) -> str | None:
         return "cannot be reached"
     if cannot_write(node):
         return "has a disk that does not respond"
-    if has_full_disk(node):
+    if node.disk_is_full:
         return "has a full disk"
     links = node.links_ms or {}
     nearest_ms = min(filter(None, (links.get(each.id) for each in voters_of(status))), default=0)
@@ -66,7 +64,6 @@ class _Facts(NamedTuple):
     is_reporting: bool
     """True if the status or the voter's own view describes its present state."""
     is_drained: bool
-    is_earlier_release: bool
     disk: str
     counted_disk: str | None
     """The disk that the present leader counts the voter with; None if the voter is reachable."""
@@ -160,8 +157,6 @@ class Outlook:
 
     def _successors(self, leader: Voter, followers: list[Voter]) -> list[Voter]:
         """Return the followers among which a leader that must hand over would choose."""
-        if self._nodes[leader.id].is_earlier_release:
-            return [each for each in followers if not (each.is_short or each.is_drained)]
         fit = [each for each in followers if may_succeed(each, is_leader_short=leader.is_short)]
         best = max(map(successor_rank, fit), default=None)
         return [each for each in fit if successor_rank(each) == best]
@@ -235,7 +230,6 @@ def _read_facts(
             is_hidden=voter.id in hidden,
             is_reporting=node.connected,
             is_drained=node.drained,
-            is_earlier_release=node.version is None or node.version.startswith(_EARLIER_RELEASES),
             disk=_disk_of(node),
             counted_disk=counted_disks.get(voter.id),
             last_disk=voter.last_disk,
@@ -278,7 +272,7 @@ def _is_far_from(node: NodeInfo, peer: NodeInfo) -> bool:
 
 
 def _disk_of(node: NodeInfo) -> str:
-    if not node.connected or has_full_disk(node):
+    if not node.connected or node.disk_is_full:
         return "full"
     return "low" if node.disk_is_short else "ok"
 

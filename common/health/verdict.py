@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from . import availability, catch_up, load, maintenance, resources
+from . import availability, catch_up, load, maintenance, resources, rollbacks
 from .model import Finding
 from .status import ClusterInfo
 
@@ -20,7 +20,8 @@ VERDICTS: Final = ("fine", "attention", "down")
 CODES: Final = (
     *("unreachable", "token_refused", "two_clusters", "fenced", "other_cluster"),
     *("not_founded", "no_leader", "voters_gone", "appends_refused", "appends_stalled"),
-    *("not_a_member", "catch_up_no_space", "catch_up_blocked"),
+    rollbacks.CODE,
+    *("not_a_member", "catch_up_no_space", "catch_up_blocked", "awaiting_voters"),
     *("disk_short", "node_down", "joining", "catching_up", "wrong_address"),
     *("clients_cut_off", "cannot_forward", "address_failed", "link_down"),
     *("certificate_files", "certificate", "certificate_chain", "token_expires"),
@@ -66,7 +67,7 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
     """Return the findings and notes for `status`; `now_ms` is the time since the epoch.
 
     `peers` has the statuses of other nodes of the cluster, if they are at hand. They add what each
-    node knows only of itself, such as its certificate, and what older nodes do not pass on.
+    node knows only of itself, such as its certificate.
     """
     if status.fenced_by is not None:
         return Assessment([availability.fenced_finding(status)], [])
@@ -75,12 +76,14 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
     findings = [
         *availability.findings(status, views, spare),
         *catch_up.findings(status, views),
+        *rollbacks.findings(status, views),
         *resources.findings(status, views),
         *maintenance.findings(status, views, now_ms),
     ]
     notes = [
         *availability.notes(status),
         *catch_up.notes(status, views),
+        *rollbacks.notes(status, views),
         *resources.notes(status, views),
         *load.notes(status, views),
         *maintenance.notes(status, views, now_ms),

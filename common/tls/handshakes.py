@@ -63,8 +63,7 @@ async def listen(
 async def stop_listening(server: asyncio.Server) -> None:
     """Stop accepting; on return, every accepted connection has been passed to its protocol.
 
-    asyncio before Python 3.12 leaks an accepted connection if the server is closed before its
-    transport is created.
+    asyncio leaks an accepted connection if the server is closed before its transport is created.
     """
     for listening in server.sockets:
         asyncio.get_running_loop().remove_reader(listening.fileno())

@@ -21,7 +21,7 @@ class TlsProtocol(SSLProtocol):
 
     max_size = RECORD_BYTES
 
-    # Attributes of asyncio's, as they are since Python 3.11, that typeshed leaves out:
+    # Attributes of asyncio's that typeshed leaves out:
     _state: SSLProtocolState
     _transport: asyncio.Transport
     _sslobj: Any
@@ -77,8 +77,7 @@ class TlsProtocol(SSLProtocol):
         super().eof_received()
 
     def _write_appdata(self, list_of_data: Any) -> None:
-        # asyncio would log each write to a broken socket, and in Python 3.11 the writer cannot
-        # tell: the TLS transport's `is_closing` is still false.
+        # asyncio would log each write to a broken socket.
         if self._transport is None or self._transport.is_closing():
             return
         if (

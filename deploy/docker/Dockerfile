@@ -1,14 +1,14 @@
-# docker build --file deploy/docker/Dockerfile --tag cute-logger --tag cute-logger:0.16.0 .
-FROM python:3.11-slim-bookworm AS build
+# docker build --file deploy/docker/Dockerfile --tag cute-logger --tag cute-logger:0.17.0 .
+FROM python:3.14-slim-bookworm AS build
 COPY deploy/docker/requirements.txt /src/deploy/docker/
 RUN python -m venv /opt/cute \
     && /opt/cute/bin/pip install --no-cache-dir --require-hashes --requirement /src/deploy/docker/requirements.txt
 COPY . /src
 RUN /opt/cute/bin/pip install --no-cache-dir --no-deps /src
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-bookworm
 # The base image has no bytecode, so every start would compile the standard library again.
-RUN python -m compileall -q -x site-packages /usr/local/lib/python3.11
+RUN python -m compileall -q -x site-packages /usr/local/lib/python3.14
 COPY --from=build /opt/cute /opt/cute
 # A new Docker volume takes its owner from the folder at which it is mounted.
 RUN install --directory --owner=10001 --group=10001 --mode=0700 /var/lib/cute /secrets /backups

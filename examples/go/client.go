@@ -1,7 +1,9 @@
-// A Cute Logger client to copy, for Go 1.24 or later. docs/http.md explains it.
+// A Cute Logger client to copy, for Go 1.27 or later. docs/http.md explains it.
 //
 // CUTE_SERVER lists the nodes' URLs, separated by commas. CUTE_TOKEN is a token, and CUTE_CA the
 // file with the certificate of the cluster's CA.
+//
+// tail and consume read one partition, such as orders@0. Nodes refuse a topic's name there.
 package main
 
 import (
@@ -20,7 +22,6 @@ import (
 	"os"
 	"strconv"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -57,7 +58,6 @@ func (r Record) Text() string {
 type Page struct {
 	ID         string
 	Records    []Record
-	Partitions []string
 	NextOffset int64 `json:"next_offset"`
 }
 
@@ -91,7 +91,6 @@ type Client struct {
 	token    string
 	http     http.Client
 	lastNode atomic.Int64 // the node that responded last
-	warned   sync.Map     // the streams whose further partitions were reported
 }
 
 func NewClient(servers, token, caFile string) (*Client, error) {
@@ -213,13 +212,7 @@ func (c *Client) poll(stream, id string, offset *int64) (Page, error) {
 	if id != "" {
 		query += "&stream_id=" + url.QueryEscape(id)
 	}
-	page, err := c.read(int(c.lastNode.Load()), stream, query)
-	if len(page.Partitions) > 0 {
-		if _, known := c.warned.LoadOrStore(stream, true); !known {
-			log.Printf("reading only the first partition: run a process for each of %v", page.Partitions)
-		}
-	}
-	return page, err
+	return c.read(int(c.lastNode.Load()), stream, query)
 }
 
 // Tail passes each record from offset on to handle, and waits for new ones.

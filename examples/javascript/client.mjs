@@ -1,7 +1,9 @@
-// A Cute Logger client to copy, for Node.js 20 or later. docs/http.md explains it.
+// A Cute Logger client to copy, for Node.js 26 or later. docs/http.md explains it.
 //
 // CUTE_SERVER lists the nodes' URLs, separated by commas. CUTE_TOKEN is a token, and CUTE_CA the
 // file with the certificate of the cluster's CA.
+//
+// tail and consume read one partition, such as orders@0. Nodes refuse a topic's name there.
 
 import { randomUUID } from "node:crypto";
 import { readFileSync } from "node:fs";
@@ -24,7 +26,6 @@ const servers = CUTE_SERVER || "http://127.0.0.1:8101,http://127.0.0.1:8102,http
 const nodes = servers.split(",");
 const ca = CUTE_CA ? readFileSync(CUTE_CA) : undefined;
 let lastNode = 0; // the node that responded last
-const warned = new Set(); // the streams whose further partitions were reported
 
 /** Send one request to one node. An error response is thrown, with its body as `problem`. */
 async function send(node, method, path, body, key) {
@@ -98,13 +99,8 @@ async function readOwnWrite(receipt) {
  * removed, or if the stream no longer has this id. A node that is cut off from the others refuses
  * a linearizable read, so the call moves on instead of waiting there forever.
  */
-async function poll(stream, id, offset) {
-  const page = await read(stream, { offset, stream_id: id, limit: 100, wait_ms: POLL_MS, consistency: "linearizable" });
-  if (page.partitions && !warned.has(stream)) {
-    warned.add(stream);
-    console.error(`reading only the first partition: run a process for each of ${page.partitions.join(", ")}`);
-  }
-  return page;
+function poll(stream, id, offset) {
+  return read(stream, { offset, stream_id: id, limit: 100, wait_ms: POLL_MS, consistency: "linearizable" });
 }
 
 async function* tail(stream, offset) {

@@ -1,7 +1,7 @@
 """Keep each customer's total in `shop.db`. Further copies wait as standbys.
 
 The database stores its offset with the totals, so each order counts once. To rebuild it, stop this
-program and delete the file.
+program and delete the file. An offset belongs to one partition, so the program refuses a topic.
 """
 
 import sqlite3
@@ -46,6 +46,8 @@ def project(log: Client, db: sqlite3.Connection) -> None:
         committed = log.committed_offset("totals", "orders") or 0
         missed = log.read_iter("orders", start, committed) if start < committed else []
         for record in chain(missed, orders):
+            if record.stream not in (None, "orders"):
+                raise SystemExit("the stream of orders got partitions: expected one")
             assert record.offset is not None
             with db:
                 db.execute("BEGIN IMMEDIATE")

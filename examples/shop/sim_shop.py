@@ -46,7 +46,7 @@ def buy(customer: str, is_placed: dict[str, bool]) -> None:
 
 
 def order_ids(log: Client) -> list[str]:
-    return [(order.key or b"").decode() for order in log.read("orders", consistency="linearizable")]
+    return [(order.key or b"").decode() for order in log.read("orders")]
 
 
 def each_order_has_a_mail(log: Client) -> None:
@@ -57,7 +57,7 @@ def each_order_has_a_mail(log: Client) -> None:
 
 def totals_are_exact(log: Client) -> None:
     expected: Counter[str] = Counter()
-    for record in log.read("orders", consistency="linearizable"):
+    for record in log.read("orders"):
         order = record.json()
         expected[order["customer"]] += order["cents"]
     with closing(sqlite3.connect("shop.db")) as db:

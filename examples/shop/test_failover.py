@@ -43,7 +43,7 @@ def place(url: str) -> httpx.Response:
 
 
 def stored_orders(log: Client) -> int:
-    return len(log.read("orders", consistency="linearizable"))
+    return len(log.read("orders"))
 
 
 def test_repeated_order_is_stored_once(cute_cluster: CuteCluster, log: Client) -> None:

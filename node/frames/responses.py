@@ -28,6 +28,8 @@ def hello_frame(
         needs_token,
         int(1000 * codec.BEAT_S),
         context.fitness.unfit if status else None,
+        has_partition_names=True,
+        counts_calls=True,
     )
     return frames.frame(frames.HELLO, 0, greeting)
 
@@ -40,6 +42,8 @@ def receipt_frames(context: Context, receipts: Iterable[tuple[int, Receipt]]) ->
         if receipt.stream != stream:
             stream, partitions = receipt.stream, _partition_count(context, receipt.stream)
         fields: Any = receipt  # a struct is encoded as a map
+        if partitions > 1:
+            fields = context.with_public_name(receipt)
         response = frames.ReceiptResponse(fields, node, leader, term, index, partitions)
         made.append(frames.frame(frames.RECEIPT, request_id, response))
     return made

@@ -99,7 +99,8 @@ class _Execution:
 
 def _call_key(request: Request, call_id: str) -> bytes:
     """Return the key of a call. Another token, method or path makes it another call."""
-    parts = (call_id, request.caller.name, request.method, request.path)
+    # A follower may have passed `NAME@0` on as the bare name, so the stored one counts.
+    parts = (call_id, request.caller.name, request.method, request.address, request.match_info)
     return blake2b(ascii(parts).encode(), digest_size=16).digest()
 
 

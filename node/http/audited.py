@@ -11,8 +11,9 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from ...replication.api.action_records import ActionRecord, recording
 from ...replication.errors import NoLeader, NotLeader
-from ..requests.admission.audit import BEGUN, DONE, AuditEvent, bounded_body, log
+from ..requests.admission.audit import BEGUN, DONE, AuditEvent, bounded_body, log, record_of
 from ..requests.admission.token_names import recordable_name
 from ..requests.problems import Problem, to_problem
 from ..requests.queries import WriteQuery
@@ -44,9 +45,12 @@ async def handle_with_audit(
         return await handle()
     if noted_first:
         await _record_event(request, body, BEGUN)
+    done = _event_of(request, body, DONE)
+    record = record_of(done)
     try:
-        response = await handle()
-    except (NotLeader, NoLeader):
+        with recording(record):
+            response = await handle()
+    except NotLeader, NoLeader:
         raise  # another node handles and records it
     except Exception as error:
         await _record_event(
@@ -56,7 +60,7 @@ async def handle_with_audit(
     # Only an admin's PUT can change what exists. Other programs declare it at every start.
     existed = (request.method, response.status) == ("PUT", 200)
     if response.status in audit_on and (not existed or request.caller.may("admin")):
-        await _record_event(request, body, DONE, has_begun=noted_first)
+        await _publish(request, done, record, has_begun=noted_first)
     return response
 
 
@@ -116,20 +120,35 @@ async def refuse_and_audit(request: Request, problem: Problem) -> web.StreamResp
 async def _record_event(
     request: Request, body: object, outcome: str, *, has_begun: bool = False
 ) -> None:
-    context, who = request.context, request.caller.name
-    is_refusal = outcome not in (BEGUN, DONE, "outcome_unknown")
-    if is_refusal and not context.audit.should_record(who, _rate_limit_key(request, outcome)):
-        return
-    path = request.path
-    recordable = partial(recordable_name, context.access, is_refused=is_refusal)
+    audit, who = request.context.audit, request.caller.name
+    if not _is_refusal(outcome) or audit.should_record(who, _rate_limit_key(request, outcome)):
+        await _publish(request, _event_of(request, body, outcome), has_begun=has_begun)
+
+
+async def _publish(
+    request: Request, event: AuditEvent, record: ActionRecord | None = None, *, has_begun: bool
+) -> None:
+    log(event)
+    replica = request.context.live_replica()
+    if replica.status.is_leader or not has_begun:
+        await request.context.audit.record_event(replica, event, record)
+
+
+def _is_refusal(outcome: str) -> bool:
+    return outcome not in (BEGUN, DONE, "outcome_unknown")
+
+
+def _event_of(request: Request, body: object, outcome: str) -> AuditEvent:
+    context, path = request.context, request.path
+    recordable = partial(recordable_name, context.access, is_refused=_is_refusal(outcome))
     if (token := request.match_info.get("token")) is not None:
         path = f"{_TOKENS}/{recordable(token)}"
     if request.address == _TOKENS and body is not None:
         fields = msgspec.to_builtins(body)
         body = fields | {"name": recordable(fields["name"])}
-    event = AuditEvent(
+    return AuditEvent(
         time.time_ns() // 1_000_000,
-        who,
+        request.caller.name,
         origin_of(request),
         f"{request.method} {path[:_PATH_MAX]}",
         bounded_body(body),
@@ -137,10 +156,6 @@ async def _record_event(
         request.id,
         context.config.id,
     )
-    log(event)
-    replica = context.live_replica()
-    if replica.status.is_leader or not has_begun:
-        await context.audit.record_event(replica, event)
 
 
 def _rate_limit_key(request: Request, code: str) -> str:

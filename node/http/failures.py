@@ -31,6 +31,6 @@ def failure_in(response: web.StreamResponse) -> Failure | None:
     body = response.body if isinstance(response, web.Response) else None
     try:
         failure = _failure_decoder.decode(body if isinstance(body, bytes) else b"")
-    except (msgspec.DecodeError, UnicodeDecodeError):  # from a proxy in front of the leader
+    except msgspec.DecodeError, UnicodeDecodeError:  # from a proxy in front of the leader
         return Failure("outcome_unknown")
     return failure if failure.code in TABLE else Failure("outcome_unknown")

@@ -22,7 +22,7 @@ async def append_or_create(request: Request, batch: Append, timeout_s: float) ->
 
     with suppress(UnknownStream):
         return await writes.append(batch, timeout_s=timeout_s)
-    await create_missing(request, batch.stream, {}, timeout_s)
+    await create_missing(request, request.target.stored, {}, timeout_s)
     return await writes.append(batch, timeout_s=max(deadline - clock(), 0.001))
 
 

@@ -27,11 +27,11 @@ from .origin import continuation_header
 from .request import Outgoing, Request
 
 SHORT_OF_ROOM: Final = "Cute-Short-Of-Room"
-"""Header with which a follower asks for a small response. Leaders before 0.16.0 ignore it."""
+"""Header with which a follower asks for a small response."""
 _JOBS: Final = "Cute-Jobs"
 _JOBS_WITH_REPORTS: Final = "Cute-Jobs-With-Reports"
 """Replaces `_JOBS` in a response that reports removed jobs, which no retry would. A follower reads
-it even without room; those before 0.16.0 do so because they ignore this header.
+it even without room.
 """
 _JOBS_CHARS_MAX: Final = 3_000
 """Length of those headers which a proxy before the leader still accepts."""
@@ -130,7 +130,7 @@ class JobsReply:
     async def read(self, reply: aiohttp.ClientResponse) -> bytes:
         """Return the body. Raises UnwantedJobs, and aiohttp's errors.
 
-        Without `Cute-Jobs`, as from a leader before 0.15.0, it is read even beyond the budget.
+        Without `Cute-Jobs`, its jobs cannot be returned, so it is read even beyond the budget.
         """
         size = capped(reply.content_length or 0)
         if named := reply.headers.get(_JOBS) or reply.headers.get(_JOBS_WITH_REPORTS):

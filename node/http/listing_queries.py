@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -11,8 +11,6 @@ from ...replication.model.patterns import Patterns, compile_patterns
 from ..requests.names import checked_patterns
 from ..requests.problems import invalid
 from ..requests.queries import LevelQuery
-
-T = TypeVar("T")
 
 ROWS_MAX: Final = 2_500
 
@@ -40,7 +38,7 @@ class ListingQuery(LevelQuery, frozen=True, kw_only=True):
         return self.streams, self.limit, self.contains
 
 
-class TopRows(Generic[T]):
+class TopRows[T]:
     """The `limit` rows of the highest rank that contain a text; earlier rows win a tie."""
 
     def __init__(self, limit: int, contains: str) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TypeVar
 
 from cute_logger.common.health.status import MEMORY_LIMIT, ClusterInfo, LimitInfo
 
@@ -13,8 +12,6 @@ from ..requests.activity.slow_readers import slow_readers
 from ..requests.admission.access import EXPIRES_SOON_MS, Caller
 from ..requests.admission.load_tally import slot_usage
 from ..requests.context import Context
-
-T = TypeVar("T")
 
 LETTER_STREAMS_MAX = 20
 
@@ -83,7 +80,7 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
     if caller.may("admin"):
         return status
 
-    def readable(by_stream: dict[str, T]) -> dict[str, T]:
+    def readable[T](by_stream: dict[str, T]) -> dict[str, T]:
         return {name: each for name, each in by_stream.items() if caller.may("read", stream=name)}
 
     def own(by_token: dict[str, int]) -> dict[str, int]:

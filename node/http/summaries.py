@@ -32,6 +32,7 @@ def summarize(
         request.has_waited or traits.takes_long,
         status is None,
         request.id,
+        count=request.write.calls,
     )
     if failure is not None:
         _add_failure(summary, request, failure)

@@ -91,11 +91,11 @@ def validation_problem(
 
 
 def _partition_advice(query: type) -> str:
-    advice = "A partition is addressed as a stream: NAME, NAME@1 and so on"
+    advice = "A partition is addressed as a stream: NAME@0, NAME@1 and so on"
     if issubclass(query, ReadQuery):
         return f"{advice}. GET /v1/log?streams=NAME reads or follows all of them"
     if issubclass(query, AppendQuery):
-        return f"{advice}. Choose one by a hash of the key"
+        return f"{advice}. An append to NAME goes to its key's partition"
     return f"{advice}. GET /v1/streams/NAME lists them"
 
 
@@ -177,7 +177,7 @@ def _value_at(value: Any, steps: list[str | int | None]) -> Any:
     for step in steps:
         try:
             value = value[step]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return NOTHING
     return value
 

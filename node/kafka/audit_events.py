@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
 from typing import Any, Final
 
-from ..requests.admission.audit import DONE, AuditEvent, bounded_body, log
-from .calls import Call, address_of
+from msgspec.structs import replace
+
+from ...replication import levels
+from ...replication.api.action_records import ActionRecord, recording
+from ..requests.admission.audit import DONE, AuditEvent, bounded_body, log, record_of
+from .calls import Call, Outcome, address_of
 from .protocol.fields import Values
 from .protocol.messages import Message
 
@@ -23,46 +28,66 @@ _AUDITED: Final = (
 )
 
 
-async def audit_request(call: Call, message: Message, response: Values) -> None:
-    """Record a Kafka admin request in `_audit`.
+async def handle_with_audit(
+    call: Call, message: Message, handle: Callable[[Call], Awaitable[Outcome]]
+) -> Outcome:
+    """Respond with `handle`, and record an admin request in `_audit`.
 
     If every item failed, the recorded outcome is the first error code.
     """
     context = call.broker.context
-    if (
-        message.name not in _AUDITED
-        or context.access.is_open
-        or call.fields.get("only_check")
-        or not call.broker.is_leading  # then nothing was done
-    ):
-        return
+    if message.name not in _AUDITED or context.access.is_open or call.fields.get("only_check"):
+        return await handle(call)
+    request = f"Kafka {message.name}"
+    done = _event_of(call, request, call.fields)
+    record = record_of(done)
+    # Below that level, the items would run one at a time, each waiting in vain to store the record.
+    can_store = context.live_replica().status.feature_level >= levels.RECORDED_ACTIONS
+    with recording(record) if can_store else nullcontext():
+        response = await handle(call)
+    if not isinstance(response, dict) or not (record.is_stored or call.broker.is_leading):
+        return response  # nothing was done
     errors = list(_error_codes(response))
-    outcome = DONE if not all(errors) else f"Kafka's error {errors[0]}"
-    who, request = call.caller.name, f"Kafka {message.name}"
-    if outcome == DONE or context.audit.should_record(who, f"{request} {outcome}"):
-        await _record_event(call, request, call.fields, outcome)
+    if record.is_stored or not all(errors):
+        await _publish(call, done, record)
+    else:
+        outcome = f"Kafka's error {errors[0]}"
+        if context.audit.should_record(done.who, f"{request} {outcome}"):
+            await _publish(call, replace(done, outcome=outcome))
+    return response
 
 
-async def audit_creation(call: Call, topics: list[str]) -> None:
-    """Record the topics that a Metadata request created automatically."""
-    if topics and not call.broker.context.access.is_open:
-        await _record_event(call, "Kafka Metadata", {"created": topics}, DONE)
+async def create_with_audit(call: Call, topic: str, create: Callable[[], Awaitable[bool]]) -> None:
+    """Create a topic for a Metadata request, and record it if `create` returns that it is new."""
+    if call.broker.context.access.is_open:
+        await create()
+        return
+    done = _event_of(call, "Kafka Metadata", {"created": [topic]})
+    record = record_of(done)
+    with recording(record):
+        is_new = await create()
+    if is_new:
+        await _publish(call, done, record)
 
 
-async def _record_event(call: Call, request: str, body: Values, outcome: str) -> None:
+def _event_of(call: Call, request: str, body: Values) -> AuditEvent:
     context = call.broker.context
-    event = AuditEvent(
+    return AuditEvent(
         time.time_ns() // 1_000_000,
         call.caller.name,
         address_of(call.transport),
         request,
         bounded_body(body),
-        outcome,
+        DONE,
         context.request_id(None),
         context.config.id,
     )
+
+
+async def _publish(call: Call, event: AuditEvent, record: ActionRecord | None = None) -> None:
     log(event)
-    await context.audit.record_event(context.live_replica(), event)
+    context = call.broker.context
+    await context.audit.record_event(context.live_replica(), event, record)
 
 
 def _error_codes(response: Any) -> Iterator[int]:

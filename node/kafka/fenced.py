@@ -1,6 +1,6 @@
-"""A fenced node resets Kafka connections, as if it had died.
+"""A node that is fenced, or whose cluster awaits voters, resets Kafka connections, as if dead.
 
-A client replaces its bootstrap servers with the brokers in the first response, and a fenced node
+A client replaces its bootstrap servers with the brokers in the first response, and such a node
 knows no usable broker. After a reset the client tries its next bootstrap server.
 """
 
@@ -22,6 +22,13 @@ _NO_LINGER: Final = struct.pack("ii", 1, 0)
 async def reset_if_fenced(call: Call) -> None:
     """If this node is fenced, reset the connection, which cancels the request."""
     if call.broker.context.fenced_by is not None:
+        await reset(call)
+
+
+async def reset_if_awaiting_voters(call: Call) -> None:
+    """Reset the connection while a restored or recovered cluster waits for its voters."""
+    replica = call.broker.context.replica
+    if replica is not None and replica.status.awaits_voters:
         await reset(call)
 
 

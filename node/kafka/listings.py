@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable
 from types import AsyncGeneratorType
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ...replication.runtime.steps import in_steps, next_step
 from ..requests.listings.body import ListingBody
 from .protocol.envelope import SIZE, Request
 from .protocol.fields import Array, Structure, Values, Writer
-
-T = TypeVar("T")
 
 _MEMBERS_PER_STEP: Final = 100
 _PARTS_PER_STEP: Final = 20_000
@@ -38,7 +36,7 @@ class Listing(NamedTuple):
         return f"{request.message.name}, narrow" if self.is_narrow else request.message.name
 
 
-async def describe_each(
+async def describe_each[T](
     items: Iterable[T], describe: Callable[[T], Values]
 ) -> AsyncIterator[Values]:
     """Yield the members of an array of a `Listing`."""

@@ -88,6 +88,6 @@ class PeerProbes:
                     status_line = await reader.readexactly(len("HTTP/1.0 200"))
         except ConnectionRefusedError:
             return "down"
-        except (OSError, asyncio.IncompleteReadError):  # OSError includes TimeoutError
+        except OSError, asyncio.IncompleteReadError:  # OSError includes TimeoutError
             return "silent"
         return "ready" if status_line.endswith(b" 200") else "not_ready"

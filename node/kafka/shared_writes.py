@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
-from ...replication.errors import ReplicationError
+from ...replication.api.action_records import unstored_record
+from ...replication.errors import ReplicationError, UnknownGroup, UnknownStream
 from ...replication.runtime.steps import in_steps, next_step
 from ..requests.problems import Problem
 from .calls import Call
 from .protocol.errors import Refusal
 from .protocol.fields import Values
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 ROUND_PARTITIONS: Final = 250
 """Most partitions that the items of one round change; an entry is applied without a pause."""
@@ -35,11 +33,27 @@ def existing_topic(call: Call, topic: Values) -> Target:
     try:
         name = call.name_of(topic)
         return Target(name, call.broker.topics.count(name))
-    except (Problem, Refusal, ReplicationError):  # the change itself reports the error
+    except Problem, Refusal, ReplicationError:  # the change itself reports the error
         return Target(object())
 
 
-async def write_together(
+async def refuse_if_missing(call: Call, find: Callable[[], object]) -> None:
+    """Raise the error of `find` for an item that does not exist, if it should not be proposed.
+
+    Each such item would take an entry of its own, with a copy of the audit record. After a stall,
+    it would be refused as late, which clients tolerate less than a missing item.
+    """
+    is_ordinary = unstored_record() is None and not call.write.has_waited_in_stall()
+    if is_ordinary or not call.broker.is_leading:
+        return
+    try:
+        find()
+    except UnknownStream, UnknownGroup:
+        await call.broker.context.live_replica().reads.barrier(timeout_s=call.timeout_s)
+        find()
+
+
+async def write_together[T, R](
     items: Iterable[T],
     write: Callable[[T], Coroutine[None, None, R]],
     target_of: Callable[[T], Target],
@@ -49,7 +63,15 @@ async def write_together(
     The items start in order, in rounds. An item sees the effect of earlier ones with its target.
     """
     results: list[R] = []
-    for concurrent in _rounds(items, target_of):
+    remaining = iter(items)
+    # An audit record is as large as the request, so only one item at a time carries it.
+    if unstored_record() is not None:
+        for item in remaining:
+            results.append(await write(item))
+            if unstored_record() is None:
+                break
+            await next_step()
+    for concurrent in _rounds(remaining, target_of):
         if results:
             await next_step()
         tasks: list[asyncio.Task[R]] = []
@@ -60,7 +82,7 @@ async def write_together(
     return results
 
 
-def _rounds(items: Iterable[T], target_of: Callable[[T], Target]) -> Iterator[list[T]]:
+def _rounds[T](items: Iterable[T], target_of: Callable[[T], Target]) -> Iterator[list[T]]:
     by_key: dict[Hashable, T] = {}
     total = 0
     for item in items:

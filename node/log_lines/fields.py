@@ -22,7 +22,7 @@ from cute_logger.common.moments import timestamp_us
 from cute_logger.common.units import KiB, MiB
 
 from .rows import EPOCH, HEADERS_BYTES_MAX, MICROSECOND, NAME_CHARS_MAX, LogLine, RowSink, RowWriter
-from .unicode import valid_unicode
+from .unicode import as_utf_8, quote_byte_escapes, valid_unicode
 
 _NAMES: Final = (
     "@timestamp timestamp time ts @t isodate timereported datetime __realtime_timestamp"
@@ -201,6 +201,8 @@ class LineConverter:
             marks += [] if is_valid else ["recoded"]
         if not (bare := raw.strip(IGNORED)):
             return
+        if marks:
+            bare = quote_byte_escapes(bare)
         standard = self._standard
         line = LogLine(raw, {"time": None}, {}, marks)
         claims_time = standard.time_field is not None
@@ -235,7 +237,7 @@ class LineConverter:
             ]
             at, given, message = fields.pop(time_name), fields.pop(level_name), fields.pop(name)
             level, differs = standard.levels[given]
-        except (msgspec.DecodeError, ValueError, KeyError, TypeError):
+        except msgspec.DecodeError, ValueError, KeyError, TypeError:
             return False
         us = timestamp_us(at if type(at) is str else _encode(at).decode()) or 0
         is_text = type(message) is str and message and name != "log"
@@ -307,20 +309,6 @@ def _flatten(fields: dict[str, Any]) -> None:
             add_fields(fields, dotted, "attribute")
 
 
-def as_utf_8(raw: bytes) -> tuple[bytes, bool]:
-    """Return a line in UTF-8, and whether it already was.
-
-    It is read as Windows-1252, unless it has characters of UTF-8 too, as one that was cut has.
-    """
-    try:
-        raw.decode()
-    except UnicodeDecodeError as error:
-        is_cut = error.end == len(raw) > error.start + 1
-        is_mixed = is_cut or not raw.decode(errors="ignore").isascii()
-        return raw.decode("utf-8" if is_mixed else "cp1252", "replace").encode(), False
-    return raw, True
-
-
 def parse_fields(text: bytes) -> dict[str, Any] | None:
     """Return the fields of text that begins with a brace; None unless it is a JSON object."""
     try:
@@ -329,7 +317,7 @@ def parse_fields(text: bytes) -> dict[str, Any] | None:
             if (names := text.count(b'":')) > len(fields) and _has_fewer_names(fields, names):
                 fields = _decode_leniently(text.decode())
             return fields
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         pass
     if next(islice(_NAME_END.finditer(text), _FIELDS_MAX, None), None):
         return None

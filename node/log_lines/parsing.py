@@ -8,14 +8,10 @@ from typing import Any, Final
 
 import msgspec
 
-from .fields import (
-    IGNORED,
-    StandardFields,
-    as_utf_8,
-    parse_fields,
-)
+from .fields import IGNORED, StandardFields, parse_fields
 from .formats import Header, read_header, read_logfmt
 from .times import Clock
+from .unicode import as_utf_8, quote_byte_escapes
 
 _CRI: Final = re.compile(rb"(\d{4}-[\d-]{5}T[\d:.Z+-]{9,30}) (stdout|stderr) ([FP])(?: |\r?\Z)")
 _DOCKER: Final = (["log", "stream", "time"], ["log", "stream", "attrs", "time"])
@@ -102,4 +98,4 @@ def decode_entry(entry: Entry) -> None:
         entry.raw, is_valid = as_utf_8(entry.raw.removeprefix(codecs.BOM_UTF8))
         entry.is_recoded |= not is_valid
     if (bare := entry.raw.strip(IGNORED))[:1] == b"{":
-        entry.fields = parse_fields(bare)
+        entry.fields = parse_fields(quote_byte_escapes(bare) if entry.is_recoded else bare)

@@ -21,6 +21,7 @@ from .formats import CRASH, EXCEPTION, Header, higher_level, level_named, read_h
 from .parsing import Entry, LineParser
 from .rows import EPOCH, MICROSECOND, LogLine, RowSink, RowWriter
 from .times import Clock
+from .unicode import quote_byte_escapes
 
 _TIME_CHARS_MAX: Final = 40
 
@@ -63,6 +64,7 @@ class EntryConverter:
             return None
         line = LogLine(raw, {"time": None}, {}, ["recoded"] if entry.is_recoded else [])
         if entry.fields is None:
+            bare = quote_byte_escapes(bare) if entry.is_recoded else bare
             self._convert_text(entry, message_of(raw, bare, len(raw)), line)
         else:
             self._convert_object(entry, entry.fields, line)

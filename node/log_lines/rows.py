@@ -135,7 +135,7 @@ def _truncate_value(value: bytes, bytes_max: int) -> Raw:
     while True:
         try:
             _decode_text(text := value[:end] + b'"')
-        except (msgspec.DecodeError, UnicodeError):  # in the middle of a character or an escape
+        except msgspec.DecodeError, UnicodeError:  # in the middle of a character or an escape
             end -= 1
         else:
             return Raw(text)

@@ -81,7 +81,7 @@ class Clock:
                 self._minutes.clear()
             try:
                 meanings = self._meanings(self._parse(_SEPARATORS.sub(" ", text), layout), zone)
-            except (ValueError, OverflowError, OSError):
+            except ValueError, OverflowError, OSError:
                 meanings = []
             self._minutes[text, zone] = meanings
         if not meanings:

@@ -6,15 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from cute_logger.common.units import GiB, KiB, MiB
 from cute_logger.replication.runtime import clock
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 
 from .problems import Problem
-
-T = TypeVar("T")
 
 ROOM_BYTES_MIN: Final = 32 * MiB
 ROOM_BYTES_MAX: Final = 96 * MiB
@@ -229,7 +227,7 @@ class ResponseBudget(Budget):
 
     # ---- waiting for room
 
-    async def retry_briefly(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
+    async def retry_briefly[T](self, size: int, read: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request's `read`, for whose `size` bytes there was no room. Raises NoRoom.
 
         Only a large one waits, and only while room is being freed.
@@ -251,7 +249,7 @@ class ResponseBudget(Budget):
     def _is_draining(self) -> bool:
         return clock.now() < self._drained_at + WAIT_S
 
-    async def retry_until_room(
+    async def retry_until_room[T](
         self,
         size: int,
         read: Callable[[], Awaitable[T]],
@@ -269,7 +267,7 @@ class ResponseBudget(Budget):
             except NoRoom as refusal:
                 size = refusal.size
 
-    async def retry_once(self, size: int, read: Callable[[], Awaitable[T]]) -> T:
+    async def retry_once[T](self, size: int, read: Callable[[], Awaitable[T]]) -> T:
         """Run `read` once it is first in the queue, and there is room for `size` bytes.
 
         Raises NoRoom after a wait of up to `TURN_S_MAX`. A caller that repeats the call joins the

@@ -14,13 +14,15 @@ from contextlib import contextmanager
 from math import inf
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from cute_logger.common.tls.certificates import Certificates
 from cute_logger.common.tls.handshakes import Outcome
 from cute_logger.common.units import MiB
 from cute_logger.replication.errors import NotReady, ReplicationError, UnknownStream
 from cute_logger.replication.model.derived_work import report
 from cute_logger.replication.model.metrics import Vitals
-from cute_logger.replication.model.types import StreamConfig
+from cute_logger.replication.model.types import Receipt, StreamConfig
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.descriptors import descriptor_shares
@@ -45,10 +47,11 @@ from .admission.waiting_readers import PollKind, WaitingReaders
 from .backup_allowance import BackupAllowance
 from .budgets import Budget, ResponseBudget, default_room_bytes
 from .connections import Connections
-from .far_timestamps import FarTimestamps
 from .listings.scheduler import ListingScheduler
+from .names import StreamName
 from .problems import Problem
 from .slow_clients import SlowUploads
+from .stalls import Stalls
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02
@@ -92,6 +95,7 @@ class Context:
         self.replica: Replica | None = None
         self.stopping = False
         self.fitness = Fitness()
+        self.stalls = Stalls()
         self.shares = descriptor_shares()
         self.connections = Connections()
         self.handshake_outcomes: Counter[Outcome] = Counter()
@@ -119,7 +123,6 @@ class Context:
         self.spool_files = threading.Semaphore(SPOOL_FILES_MAX)
         """The allowance of temporary files for large log requests."""
         self.received_files = threading.Semaphore(RECEIVED_FILES_MAX)
-        self.far_timestamps = FarTimestamps()
         self.log_tally = LogLineCounts()
         self.polls: dict[asyncio.BaseTransport, LongPoll] = {}
         """Long polls in progress, by client connection."""
@@ -202,6 +205,11 @@ class Context:
         limit_bytes = self._memory_limit_bytes or inf
         return limit_bytes - resident_bytes() < NEAR_LIMIT_BYTES
 
+    def attach(self, replica: Replica) -> None:
+        """Serve requests from a replica that has started."""
+        self.replica = replica
+        replica.reads.changes.on_change = self.stalls.notice
+
     def live_replica(self) -> Replica:
         """Return the replica, or raise Problem `not_ready` while it recovers."""
         if self.replica is None:
@@ -243,10 +251,22 @@ class Context:
         except UnknownStream:
             return {}
 
+    def with_public_name(self, receipt: Receipt) -> Receipt:
+        """Return a receipt as clients get it: a topic's first partition is `NAME@0`."""
+        if self.replica is None or not self.replica.topics.is_topic(receipt.stream):
+            return receipt
+        return replace(receipt, stream=self.replica.topics.public_name(receipt.stream))
+
+    def check_not_topic(self, name: StreamName, advice: str) -> None:
+        """Raise PartitionRequired if `name` means a topic; `advice` names the call to use."""
+        topics = self.live_replica().topics
+        if name.is_bare and topics.is_topic(name.stored):
+            raise topics.partition_required(name.stored, advice)
+
     def _has_stream(self, stream: str) -> bool:
         try:
             self.live_replica().reads.find(stream)
-        except (Problem, ReplicationError):
+        except Problem, ReplicationError:
             return False
         return True
 

@@ -1,7 +1,6 @@
 """Sending a large response from its parts, without joining them first.
 
-asyncio's `writelines` joins them in Python 3.11, and has defects in later versions: see
-node/DESIGN.md.
+asyncio's `writelines` has defects: see node/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import os
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import Final, TypeVar
+from typing import Final
 
 from ...common.units import KiB, MiB
 from ...storage.filesystem import Buffer
@@ -23,10 +22,10 @@ BYTES_MIN: Final = 128 * KiB
 BYTES_MAX: Final = 5 * MiB
 """Most bytes for one system call, which goes on for as long as the peer keeps up."""
 
-B = TypeVar("B", bound=Buffer)
 
-
-def send_gathered(transport: asyncio.Transport, parts: Sequence[B]) -> Sequence[B | memoryview]:
+def send_gathered[B: Buffer](
+    transport: asyncio.Transport, parts: Sequence[B]
+) -> Sequence[B | memoryview]:
     """Send as much of `parts` as the socket takes in one system call, and return the rest.
 
     The caller writes the rest to the transport, which handles a full or broken socket. Nothing is

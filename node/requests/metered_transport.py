@@ -208,6 +208,10 @@ class MeteredTransport(asyncio.Transport, asyncio.Protocol):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self._below.get_extra_info(name, default)
 
+    def get_read_buffer_size(self) -> int:
+        """Return the bytes that wait to be decrypted; only for a connection with TLS."""
+        return int(cast("Any", self._below).get_read_buffer_size())
+
     def pause_reading(self) -> None:
         self._below.pause_reading()
 

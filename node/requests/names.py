@@ -1,13 +1,15 @@
-"""Checks of the names that clients give: streams, groups, secondary indexes, idempotency keys."""
+"""The names that clients give: checks of all, and the stored stream that a name refers to."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
+from ...replication.model.partitions import FIRST_SUFFIX
 from ...replication.model.patterns import is_global_order
+from ...replication.model.types import TO_FIRST, UNROUTED, Routing
 from .problems import Problem, invalid
 
 _KEY: Final = re.compile(r"[\x21-\x7e]{1,256}", re.ASCII)
@@ -26,7 +28,8 @@ _NAME: Final = r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,249}"
 """Pattern of stream and group names, as in Kafka; `.` and `..` are invalid in a URL path."""
 GROUP_NAME: Final = re.compile(_NAME, re.ASCII)
 STREAM_NAME: Final = re.compile(_NAME + r"(?:@[1-9][0-9]{0,2})?", re.ASCII)
-"""The name of a stream, or of one of its partitions."""
+"""The stored name of a stream, or of one of its partitions."""
+_GIVEN_STREAM_NAME: Final = re.compile(_NAME + r"(?:@(?:0|[1-9][0-9]{0,2}))?", re.ASCII)
 _PATTERN: Final = re.compile(r"[A-Za-z0-9._*-]{1,249}(?:@[0-9*]{1,3})?", re.ASCII)
 PATTERNS_MAX: Final = 5_000
 """Maximum number of names and patterns in one read of the global order."""
@@ -37,15 +40,53 @@ ORDER_CHARS_MAX: Final = 1_000
 INDEX_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}", re.ASCII)
 
 
-def check_names(path: Mapping[str, str], *, writes: bool) -> None:
-    """Validate the group, stream and index names in a request's path. Raises Problem."""
-    if "group" in path:
-        checked_name("group", path["group"], writes=writes)
-    if "stream" in path:
-        check = checked_position if "group" in path else checked_name
-        check("stream", path["stream"], writes=writes)
-    if "index" in path:
-        checked_index("index", path["index"])
+class StreamName(NamedTuple):
+    """A name that a client gave, resolved."""
+
+    stored: str
+    """The name in the replicated state: `orders` for `orders@0`."""
+    is_bare: bool
+    """True if it names no partition, and so means the whole topic if the stream is one."""
+    has_earlier_meaning: bool = False
+    """True for a bare name that means what it does below level 10: the first partition, except to
+    conditions, `partition=`, lists of partitions, and changes of the stream."""
+    routing: Routing | None = None
+    """The routing with which an append by this name begins."""
+
+    @property
+    def reaches_topic(self) -> bool:
+        """Whether those exceptions apply to the topic."""
+        return self.is_bare or self.has_earlier_meaning
+
+    @property
+    def is_first_partition(self) -> bool:
+        return not self.is_bare and "@" not in self.stored
+
+    def __str__(self) -> str:
+        return self.stored + FIRST_SUFFIX if self.is_first_partition else self.stored
+
+
+def resolve_name(name: str, first_partitions: Container[str] = ()) -> StreamName:
+    """Resolve a valid name of a stream, or of a group's position.
+
+    `first_partitions` has the entries of the header `Cute-First-Partition`. A bare name means
+    `NAME@0` if that is among them, and has its earlier meaning if it is among them itself.
+    """
+    if "@" in name:
+        stored = name if is_global_order(name) else name.removesuffix(FIRST_SUFFIX)
+        return StreamName(stored, is_bare=False)
+    if name + FIRST_SUFFIX in first_partitions:
+        return StreamName(name, is_bare=False)
+    if name in first_partitions:
+        return StreamName(name, is_bare=False, has_earlier_meaning=True, routing=TO_FIRST)
+    return StreamName(name, is_bare=True, routing=UNROUTED)
+
+
+@lru_cache(256)  # only valid names are kept, and those are short
+def checked_stream(field: str, name: str, *, writes: bool, is_position: bool = False) -> StreamName:
+    """Validate and resolve the name of a stream, or of a group's position. Raises Problem."""
+    check = checked_position if is_position else checked_name
+    return resolve_name(check(field, name, writes=writes))
 
 
 def checked_index(field: str, name: str) -> str:
@@ -87,12 +128,7 @@ def checked_position(field: str, name: str, *, writes: bool) -> str:
 @lru_cache(256)  # only valid names are kept, and those are short
 def checked_name(field: str, name: str, *, writes: bool) -> str:
     """Validate and return a stream or group name. Raises Problem `invalid_request`, `forbidden`."""
-    if not (GROUP_NAME if field == "group" else STREAM_NAME).fullmatch(name):
-        topic = name.removesuffix("@0")
-        if field != "group" and GROUP_NAME.fullmatch(topic):
-            raise invalid(
-                field, f"the first partition is named {topic!r}, like the whole topic; got {name!r}"
-            )
+    if not (GROUP_NAME if field == "group" else _GIVEN_STREAM_NAME).fullmatch(name):
         received = name if len(name) <= 128 else name[:127] + "…"
         raise invalid(field, f"expected up to 249 letters, digits and . _ -, got {received!r}")
     if writes and name.startswith("_"):

@@ -16,6 +16,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from ...replication.errors import ReplicationError
+from ...replication.model.metrics import DamagedPlace
 from ...replication.model.types import TransactionReceipt
 
 
@@ -35,6 +36,13 @@ TABLE: Final[Mapping[str, Row]] = {
         "Invalid request",
         "`detail` says what was expected and what was received.",
         ("field", "nearest", "limit", "limit_count", "reason"),
+    ),
+    "partition_required": Row(
+        400,
+        "The call needs a partition's name",
+        "`stream` is a topic, and the call cannot cover all of it. Name one of its `partitions`,"
+        " or use the call that `detail` names.",
+        ("stream", "partitions"),
     ),
     "unauthenticated": Row(
         401,
@@ -56,9 +64,10 @@ TABLE: Final[Mapping[str, Row]] = {
     "unknown_key": Row(
         404,
         "No record has this key",
-        "The key is absent, or its newest record is a tombstone at the offset `deleted_at`. Of a"
-        " topic's `partitions`, only the first was searched.",
-        ("deleted_at", "partitions"),
+        "The key is absent, or its newest record is a tombstone at the offset `deleted_at`, in a"
+        " topic of the partition `stream`. Below feature level 10, only the first of a topic's"
+        " `partitions` was searched.",
+        ("deleted_at", "stream", "partitions"),
     ),
     "unknown_index": Row(
         404,
@@ -88,8 +97,9 @@ TABLE: Final[Mapping[str, Row]] = {
         409,
         "The key was used for other records",
         "A key identifies one append. The original append's records begin at `first_offset`; those"
-        " of a transaction to the same streams at `first_offsets`.",
-        ("first_offset", "first_offsets"),
+        " of a transaction to the same streams at `first_offsets`. `stream` names the original's"
+        " partition, if the request did not.",
+        ("first_offset", "first_offsets", "stream"),
     ),
     "transaction_undone": Row(
         409,
@@ -119,8 +129,9 @@ TABLE: Final[Mapping[str, Row]] = {
         409,
         "Another member holds the lease",
         "`member` holds it for another `expires_in_ms` unless it renews it, or has held it in the"
-        " meantime. In a transaction: the job at `offset` is done, or belongs to another worker.",
-        ("member", "expires_in_ms", "offset"),
+        " meantime. In a transaction: the job at `offset` is done, or belongs to another worker."
+        " With `open_jobs`: the group belongs to workers, so waiting for the lease is useless.",
+        ("member", "expires_in_ms", "offset", "open_jobs"),
     ),
     "membership_conflict": Row(
         409,
@@ -152,8 +163,10 @@ TABLE: Final[Mapping[str, Row]] = {
     "offset_trimmed": Row(
         410,
         "Records at this offset were removed",
-        "Continue at `log_start_offset`; the records in between are gone.",
-        ("log_start_offset", "high_watermark"),
+        "Continue at `log_start_offset`; the records in between are gone. A range of time is"
+        " whole from `trimmed_until` on. For a lease: the group has missed tombstones of `stream`"
+        " between `gap_start` and `gap_end`.",
+        ("log_start_offset", "high_watermark", "stream", "trimmed_until", "gap_start", "gap_end"),
     ),
     "condition_failed": Row(
         412,
@@ -202,7 +215,7 @@ TABLE: Final[Mapping[str, Row]] = {
         503,
         "Node not ready",
         "`reason` says why. Try another node.",
-        ("reason", "waits_for", "stream", "offset", "covered", "high_watermark"),
+        ("reason", "waits_for", "damaged", "stream", "offset", "covered", "high_watermark"),
         retryable=True,
     ),
     "not_caught_up": Row(
@@ -257,6 +270,8 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Id of the cluster that this node belongs to."""
     covered: int | None = None
     """Offset below which the secondary index covers the records."""
+    damaged: list[DamagedPlace] | None = None
+    """The first ten damaged ranges that the node is repairing; only from `/readyz`."""
     deleted_at: int | None = None
     """Offset of the tombstone."""
     differs: dict[str, Difference] | None = None
@@ -275,6 +290,10 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Offset of each append of the first transaction with this key."""
     free_bytes: int | None = None
     """Free bytes on the disk."""
+    gap_end: int | None = None
+    """End of the range that has lost tombstones."""
+    gap_start: int | None = None
+    """First offset of that range; for a position on patterns, its first Raft index."""
     group: str | None = None
     """The requested group."""
     high_watermark: int | None = None
@@ -309,10 +328,14 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The node that the problem is about."""
     offset: int | None = None
     """Offset at which the stream cannot be read, or of the job that is not the worker's."""
+    open_jobs: int | None = None
+    """Number of jobs that the group's workers have not finished."""
     part: Literal["appends", "commits", "jobs"] | None = None
     """The transaction's list that holds the refused part."""
     part_index: int | None = None
     """Position of the refused part in its list, from 0."""
+    partitions: list[str] | None = None
+    """Names of the topic's partitions."""
     reason: str | None = None
     """One word that says why the node cannot serve the request."""
     receipt: TransactionReceipt | None = None

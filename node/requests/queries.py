@@ -6,7 +6,7 @@ Every query may have `redirect` (0 or 1); only requests that need the leader use
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Annotated, Any, Final, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal, Self, TypeAlias
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -39,6 +39,8 @@ OFFSET_HINTS: Final = {
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=INTEGER_MAX)]
 
 Timeout: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
+
+Consistency: TypeAlias = Literal["local", "bounded", "linearizable"]
 
 
 _ALL_UNSET: Final = (UNSET,) * 5
@@ -125,17 +127,33 @@ class AppendQuery(WriteQuery, frozen=True, kw_only=True):
     zone, or seconds, ms, µs or ns since the Unix epoch."""
 
 
+OnGap: TypeAlias = Literal["refuse", "skip"]
+
+
 class LevelQuery(Query, frozen=True, kw_only=True):
     """The parameters that say how fresh a response has to be."""
 
-    consistency: Literal["local", "bounded", "linearizable"] = "local"
-    """The consistency level. `local`: what this node has. `bounded`: the same, if it has heard
-    from the leader within `max_lag_ms`; a node that is catching up may have much older data.
-    `linearizable`: all that was acknowledged before."""
+    consistency: Consistency | UnsetType = UNSET
+    """The consistency level. `linearizable`: all that was acknowledged before; it needs a majority.
+    `local`: what this node has. `bounded`: the same, if it has heard from the leader within
+    `max_lag_ms`; a node that is catching up may have much older data. The default is
+    `linearizable`, but `local` for a read that waits for an index or for records, or has a cursor.
+    """
     max_lag_ms: Count | UnsetType = UNSET
     """Maximum time since this node heard from the leader, in ms; requires `consistency=bounded`."""
     after: Count | UnsetType = UNSET
     """Wait until this node has applied this Raft index, taken from an earlier response."""
+
+    @property
+    def is_local_by_default(self) -> bool:
+        """Whether the read names a Raft index to wait for, or waits for new records."""
+        return self.after is not UNSET
+
+    def for_subscription(self) -> Self:
+        """Return the query of a streaming read, which is `local` unless it names another level."""
+        if self.consistency is not UNSET:
+            return self
+        return msgspec.structs.replace(self, consistency="local")
 
 
 class StreamQuery(LevelQuery, frozen=True, kw_only=True):
@@ -180,6 +198,8 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True, dict=True):
     """Return only records whose field `level` is this level, such as `warning`, or a higher one."""
     append_time: Literal[0, 1] = 0
     """If 1, each record has `append_time`. Unlike `timestamp`, a writer cannot set it."""
+    on_gap: OnGap = "refuse"
+    """With `skip`, a range of time or a descending page may lack removed records."""
 
     def __post_init__(self) -> None:
         record_filter = parse_filter(self)
@@ -188,6 +208,10 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True, dict=True):
             self.__dict__.update(has_time_range=False, filter=record_filter)
         if self.until is not UNSET and is_time_not_offset(self.until, self.offset or None):
             raise invalid("until", f"{OFFSET_HINTS['until']}; got {self.until}")
+
+    @property
+    def is_local_by_default(self) -> bool:
+        return self.after is not UNSET or self.wait_ms > 0
 
     @cached_property
     def has_time_range(self) -> bool:

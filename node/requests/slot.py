@@ -8,6 +8,7 @@ from typing import Final
 from ...replication.runtime import gc_tuning
 from .admission.time_slices import CpuShare
 from .context import Context
+from .stalls import ConnectionInput, Period
 
 FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 """Time after which a connection without a first request is closed."""
@@ -27,14 +28,16 @@ class ConnectionSlot:
         "_silence",
         "_transport",
         "address",
+        "input",
         "is_released",
         "is_surplus",
         "share",
         "unwritten_bytes",
     )
 
-    def __init__(self, context: Context, transport: asyncio.Transport) -> None:
+    def __init__(self, context: Context, transport: asyncio.Transport, opened_in: Period) -> None:
         self._context = context
+        self.input = ConnectionInput(context.stalls, transport, opened_in)
         self.share = CpuShare("")
         self._transport = transport
         peer = transport.get_extra_info("peername")
@@ -104,6 +107,7 @@ class ConnectionSlot:
         """Free the slot of a lost connection."""
         if not self.is_released:
             self.is_released = True
+            self.input.close()
             self._context.connections.count -= 1
             self._context.load.connections.pop(self, None)
             gc_tuning.set_threshold(self._context.connections.count)

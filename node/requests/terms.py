@@ -39,8 +39,8 @@ TermValue: TypeAlias = str | int | float | bool | Base64 | None
 class Term(msgspec.Struct, forbid_unknown_fields=True):
     """The records for which a secondary index has the value `eq`, or one of those `in` a list.
 
-    A value has its JSON type: `"4711"` is a string, `4711` a number. Keys and headers are strings,
-    so for them both mean the string.
+    `"4711"` matches the string, and `4711` both the number and that string; with the `type`
+    `json`, only the number. Keys and headers are strings.
     """
 
     index: str
@@ -52,7 +52,7 @@ class Term(msgspec.Struct, forbid_unknown_fields=True):
     ) = msgspec.field(name="in", default=UNSET)
     """The values to match, instead of `eq`; any one of them matches."""
     type: TermType | UnsetType | Absent = UNSET
-    """The way to read a string, as in a search for one value; by default `text`."""
+    """The type of the values, as in a search for one value; for strings, by default `text`."""
 
 
 Item: TypeAlias = Annotated[list[Term], Meta(max_length=TERMS_MAX)]
@@ -82,11 +82,11 @@ def _convert_term(term: Term, field: str) -> RequestedTerm:
         raise invalid(f"{field}.eq", "specify exactly one of eq and in")
     given = [term.eq] if term.eq is not UNSET else term.among or []
     index = checked_index(f"{field}.index", term.index)
-    return RequestedTerm(index, [_encode_typed(each, term.type or "text", field) for each in given])
+    return RequestedTerm(index, [_encode_typed(each, term.type or None, field) for each in given])
 
 
-def _encode_typed(value: TermValue, strings: TermType, field: str) -> tuple[bytes, TermType]:
-    """Encode a term's value as bytes with its type; `strings` is the type to use for a string."""
+def _encode_typed(value: TermValue, type_: TermType | None, field: str) -> tuple[bytes, TermType]:
+    """Encode a term's value as bytes with its type; `type_` is the term's, if it has one."""
     if isinstance(value, Base64):
         try:
             return base64.b64decode(value.b64, validate=True), "text"
@@ -95,5 +95,5 @@ def _encode_typed(value: TermValue, strings: TermType, field: str) -> tuple[byte
     if isinstance(value, float) and not math.isfinite(value):
         raise invalid(field, "expected a finite number")
     if isinstance(value, str):
-        return value.encode(), strings
-    return msgspec.json.encode(value), "auto"
+        return value.encode(), type_ or "text"
+    return msgspec.json.encode(value), "json" if type_ == "json" else "auto"

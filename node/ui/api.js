@@ -7,7 +7,12 @@ export const HOME = new URL(".", document.baseURI).href;
 const AVOIDED_MS = 5_000;
 const TIMEOUT_MS = 10_000;
 const STALE_TICKETS_MAX = 2;
+const LOCAL_MS = 10_000;
+const RANGES_LEVEL = 10;
+/** The routes that take `consistency`. */
+const READS = /^v1\/(streams|log|groups|group-notes|indexes|dead-letters|tokens)\b/;
 const TOKEN = "cute-token";
+const FIRST_PARTITION = /(\/streams\/[^/?]+|[?&](?:stream|origin)=[^&]+)%400(?=[/?&]|$)/g;
 
 /** The node that served this page, addresses of the others, and when each last failed to respond. */
 let home = null;
@@ -16,8 +21,20 @@ const silentSince = new Map();
 let homeVersion = null;
 /** Addresses of the nodes that run another release, whose CORS rules may refuse newer headers. */
 let ofOtherRelease = [];
+/** Those of them that run 0.16.0, which knows `orders@0` only as `orders`. */
+let withoutFirstPartition = [];
 /** The ticket for `Cute-Attempt` that a leader gave last, or else the first of its term. */
 let ticket = "";
+
+/** Until when reads ask for `local`, because no leader could confirm one. */
+let localUntil = 0;
+let hasLeader = true;
+
+/** Whether a range of time needs `on_gap=skip`. Below that feature level none is refused, and a node may not know it. */
+export let checksRanges = true;
+
+/** Whether the latest read was not confirmed by a leader, and so may lack acknowledged writes. */
+export const mayBeStale = store(false);
 
 /** Whether requests are refused for lack of a valid token. */
 export const locked = store(false);
@@ -37,12 +54,16 @@ export class Unreachable extends Error {}
 
 export function knowNodes(cluster) {
   if (!isAway()) home = cluster.node;
+  if (cluster.leader && !hasLeader) localUntil = 0;
+  hasLeader = Boolean(cluster.leader);
+  checksRanges = cluster.feature_level >= RANGES_LEVEL;
   if (cluster.leader && !ticket.startsWith(`${cluster.term}.`)) ticket = `${cluster.term}.0`;
   const reachable = cluster.nodes.filter((node) => node.http && node.id !== home);
   // The peers of a fenced node are fenced too, or belong to another cluster.
   others = cluster.fenced_by ? [] : reachable.map((node) => `${node.http}/`);
   homeVersion = cluster.nodes.find((node) => node.id === home)?.version ?? homeVersion;
   ofOtherRelease = reachable.filter((node) => node.version !== homeVersion).map((node) => `${node.http}/`);
+  withoutFirstPartition = reachable.filter((node) => node.version === "0.16.0").map((node) => `${node.http}/`);
 }
 
 export function isAway() {
@@ -70,7 +91,7 @@ export function useToken(token) {
 
 /** Read: any node may answer. */
 export async function get(path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
-  const response = await fromAny(path, { signal, timeoutMs });
+  const response = await read(path, { signal, timeoutMs });
   return parse(await response.text());
 }
 
@@ -91,7 +112,7 @@ export async function getForwarded(path, { signal, timeoutMs }) {
 /** A read whose query is in the body. */
 export async function post(path, body, { signal }) {
   const options = { method: "POST", body: JSON.stringify(body), signal, timeoutMs: TIMEOUT_MS };
-  return parse(await (await fromAny(path, options)).text());
+  return parse(await (await read(path, options)).text());
 }
 
 /** A timestamp or a counted value may exceed the precision of a number. */
@@ -110,15 +131,18 @@ export function parseExactly(text) {
 /**
  * Write: not retried, because without a response its outcome is unknown.
  * With `streamId`, a deletion or trim affects no other stream of the same name.
- * A write that `isSequenced` by a producer needs no `Cute-Attempt`, and appends refuse that header.
+ * An append has a producer's sequence or an `idempotencyKey`, and refuses `Cute-Attempt`.
  */
-export async function send(method, path, body, { streamId, isSequenced } = {}) {
+export async function send(method, path, body, { streamId, isAppend, idempotencyKey } = {}) {
+  const headers = {};
+  if (streamId) headers["Cute-If-Stream-Id"] = streamId;
+  if (idempotencyKey) headers["Idempotency-Key"] = idempotencyKey;
   const [base] = inOrder();
   let response;
   try {
-    response = await (isSequenced ? ask : askAsAttempt)(base, path, {
+    response = await (isAppend ? ask : askAsAttempt)(base, path, {
       method,
-      headers: streamId ? { "Cute-If-Stream-Id": streamId } : {},
+      headers,
       body: body === undefined ? undefined : JSON.stringify(body),
       timeoutMs: 60_000,
     });
@@ -167,6 +191,24 @@ export async function* follow(path, signal) {
   }
 }
 
+/** Read what has been acknowledged; without a leader, what the node has. A path may name its own consistency. */
+async function read(path, options) {
+  if (!READS.test(path) || /[?&](consistency|cursor)=/.test(path)) return fromAny(path, options);
+  const withLevel = (level) => `${path}${path.includes("?") ? "&" : "?"}consistency=${level}`;
+  if (hasLeader && performance.now() >= localUntil) {
+    try {
+      const response = await fromAny(withLevel("linearizable"), options);
+      if (mayBeStale.get()) mayBeStale.set(false);
+      return response;
+    } catch (error) {
+      if (error.code !== "no_leader" && error.code !== "not_caught_up") throw error;
+      localUntil = performance.now() + LOCAL_MS;
+    }
+  }
+  if (!mayBeStale.get()) mayBeStale.set(true);
+  return fromAny(withLevel("local"), options);
+}
+
 async function fromAny(path, options) {
   let last;
   for (const base of inOrder()) {
@@ -196,6 +238,7 @@ async function ask(base, path, { method = "GET", headers = {}, body, signal, tim
   signal?.addEventListener("abort", give);
   if (body !== undefined) headers = { ...headers, "Content-Type": "application/json" };
   headers = { ...headers, ...authorization() };
+  if (withoutFirstPartition.includes(base)) path = path.replace(FIRST_PARTITION, "$1");
   let response;
   try {
     response = await fetch(base + path, { method, headers, body, signal: late.signal });

@@ -1,7 +1,7 @@
 // Counts of a stream's records, added up as their pages arrive.
 
 import { get } from "./api.js";
-import { pathOf } from "./reading.js";
+import { topicPathOf } from "./reading.js";
 import { rest } from "./store.js";
 import { useEffect, useState } from "./vendor/preact.js";
 import { mergeMismatches } from "./views/mismatches.js";
@@ -27,7 +27,7 @@ export function useCounts(stream, asked, groups) {
     if (!query) return undefined;
     const stop = new AbortController();
     const show = (next) => stop.signal.aborted || setState(next);
-    repeat(`${pathOf(stream.all[0])}/counts?${query}`, asked.follow === "1", stop.signal, show);
+    repeat(`${topicPathOf(stream)}/counts?${query}`, asked.follow === "1", stop.signal, show);
     return () => stop.abort();
   }, [String(query)]);
   return { ...state, isOfTopic: stream.all.length > 1 };

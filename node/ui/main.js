@@ -1,6 +1,6 @@
 // The frame around all views, and which view is shown.
 
-import { HOME, hasToken, isAway, isOfFence, locked, useToken } from "./api.js";
+import { HOME, hasToken, isAway, isOfFence, locked, mayBeStale, useToken } from "./api.js";
 import { live, told, watch } from "./live.js";
 import { Dot, Field, Guarded, Runbook, Said } from "./parts.js";
 import { link, place } from "./router.js";
@@ -48,6 +48,7 @@ function Page() {
     <a class="skip" href="#main" onClick=${(event) => skipTo(event, main)}>Skip to the content</a>
     <${Header} section=${section} state=${isLocked ? SIGNED_OUT : state} />
     <${Away} state=${state} />
+    <${Stale} />
     <${Renewed} state=${state} />
     <main id="main" ref=${main} tabindex="-1">
       ${isLocked
@@ -112,6 +113,14 @@ function Away({ state }) {
   return html`<div class="away" role="status">
     The node that served this page (${new URL(HOME).host}) does not respond. Now using${" "}
     <a href="${helper.http}/${location.hash}">${helper.id}</a>; open the page there before you reload.
+  </div>`;
+}
+
+/** No leader has confirmed the latest read. */
+function Stale() {
+  if (!useStore(mayBeStale)) return null;
+  return html`<div class="away" role="status">
+    No leader confirms reads, so this page shows what one node has. It may be stale.
   </div>`;
 }
 

@@ -87,12 +87,14 @@ export const Table = ({ label, columns, isStacked, children }) =>
   </div>`;
 
 export const SHOWN = 100; // Rows at first: each has twenty elements, and is redrawn every 2 s.
+const FIND_CHARS_MAX = 1_000; // The longest `contains` of a listing.
 
 export const Find = ({ wanted, onFind }) =>
   html`<input
     type="search"
     placeholder="Find by name"
     aria-label="Find by name"
+    maxlength=${FIND_CHARS_MAX}
     value=${wanted}
     onInput=${(event) => onFind(event.target.value)}
   />`;

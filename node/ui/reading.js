@@ -1,7 +1,8 @@
 // Reading a stream or the global order: page by page, or as its records come.
 
-import { Problem, follow, get } from "./api.js";
+import { Problem, checksRanges, follow, get } from "./api.js";
 import { rest } from "./store.js";
+import { storedName, topicOf } from "./topics.js";
 import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { mergeMismatches } from "./views/mismatches.js";
 import { searchByQuery, timeOf, withFilter } from "./views/query.js";
@@ -19,8 +20,11 @@ const READABLE = 100; // Records a second; of more, only the newest are shown.
 
 export const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}`;
 
+/** Return the path of the topic that a stream belongs to. */
+export const topicPathOf = (stream) => pathOf({ name: topicOf(stream.name) });
+
 /**
- * `asked`: `{by, q, index, type, level, from, to, order, contains, excludes, ignore_case, all}`, as in the address.
+ * `asked`: `{by, q, index, type, level, from, to, order, contains, excludes, ignore_case}`, as in the address.
  *
  * Returns `{records, mismatches, isBusy, problem, more, pages, isAscending}`.
  */
@@ -82,15 +86,12 @@ async function look(stream, asked, next, signal, left = { pages: PAGES }) {
   return { ...page, mismatches };
 }
 
-/** Whether a search covers all partitions; an offset belongs to one. */
-export const coversAll = (stream, { all, by }) => all === "1" && by !== "offset" && stream.all.length > 1;
-
 /** Return the function that reads a page. Only a partition's own routes use its indexes, also that of times. */
 function sourceOf(stream, asked) {
-  if (!coversAll(stream, asked)) return fromOne;
+  if (!stream.isWhole) return fromOne;
   const { by, q, from, to, order } = asked;
-  if (by === "newest" && !hasText(asked)) return fromLog;
-  const isScan = by === "query" ? !(q || from || to || order === "asc") : by === "newest" || by === "key";
+  if (by === "key" || (by === "newest" && !hasText(asked))) return fromLog; // A key's newest record is its last commit.
+  const isScan = by === "query" ? !(q || from || to || order === "asc") : by === "newest";
   return isScan && stream.all.length > MERGED_MAX ? fromLog : fromAll;
 }
 
@@ -99,7 +100,7 @@ async function fromLog(stream, asked, known, signal) {
   const { by, q, level, limit = PAGE } = asked;
   let { records, from } = known ?? { records: [], from: {} };
   if (!records.length) {
-    const selection = { streams: stream.all[0].name, key: by === "key" && q, level, ...textsOf(asked) };
+    const selection = { streams: stream.name, key: by === "key" && q, level, ...textsOf(asked) };
     const page = await get(`v1/log?${logQuery(selection, { ...from, limit })}`, { signal });
     records = page.records.map(withoutIndex);
     from = nextOf(page);
@@ -123,7 +124,7 @@ async function fromAll(stream, asked, known, signal) {
     if (!known && !each.count && stream.all.length > MERGED_MAX) next = null;
     if (!records.length && next !== null) {
       // Indexes are named as in the first partition.
-      const source = ["index", "query"].includes(asked.by) ? stream.all[0] : each;
+      const source = ["index", "query"].includes(asked.by) ? stream : each;
       const page = await fromOne(source, { ...asked, partition }, next ?? null, signal);
       ({ records, next } = page);
       mismatches = mergeMismatches(mismatches, page.mismatches);
@@ -148,6 +149,7 @@ async function read(stream, asked, next, signal) {
   if (isDown) query.set("order", "desc");
   if (by === "key") query.set("key", q);
   if (by === "time") query.set("from_time", timeOf(q ?? ""));
+  if (by === "time" && checksRanges) query.set("on_gap", "skip");
   if (next !== null) query.set("offset", next);
   else if (by === "offset") query.set("offset", q);
   const page = await get(`${pathOf(stream)}/records?${query}`, { signal });
@@ -304,7 +306,7 @@ function logQuery(asked, from) {
   if (hasText(asked) || q || level) query.set("max_bytes", SEARCH_BYTES);
   if (key) query.set("key", key);
   if (group) query.set("header.cute-group", group);
-  if (origin) query.set("header.cute-stream", origin);
+  if (origin) query.set("header.cute-stream", storedName(origin));
   if (isTime(until)) query.set("to_time", timeOf(until));
   return query;
 }
@@ -320,5 +322,6 @@ async function lookDown(asked, from, signal) {
     if (page.records.length || !page.more || pages === PAGES) return { ...page, until: top, mismatches };
     query.set("until", page.next);
     query.set("within", page.within ?? "");
+    query.set("consistency", "local"); // The first page has fixed the range.
   }
 }

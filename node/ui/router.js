@@ -1,6 +1,7 @@
 // Which view the address means: `#/streams/orders?by=key&q=c7`.
 
 import { store } from "./store.js";
+import { numbered } from "./topics.js";
 
 export const place = store(read());
 
@@ -24,3 +25,6 @@ export function link(path, query = {}) {
 }
 
 export const go = (path, query) => location.assign(link(path, query));
+
+/** Return the link to a record. It names the partition, so it stays right if the stream becomes a topic. */
+export const recordLink = (stream, offset) => link(["streams", numbered(stream), String(offset)]);

@@ -7,6 +7,7 @@ export const CHOICES = {
   "compression.type": ["none", "zstd", "lz4", "gzip", "snappy", "uncompressed"],
   "durability": ["quorum"],
   "immutable": ["false", "true"],
+  "partitioner": ["unset", "murmur2", "crc32", "fnv1a"],
 };
 
 /** Whether an immutable stream refuses to change this setting. */

@@ -1,20 +1,33 @@
-// Topics and their partitions. The API calls the first partition `orders`; addresses and patterns call it `orders@0`.
+// Topics and their partitions. `orders` is the topic, and `orders@0` its first partition.
+// Listings, exports, dead letters' headers, and all responses below feature level 10 call that partition `orders`.
 
 export const topicOf = (name) => name.split("@")[0];
 
 /** Return a partition's name in the form that cannot mean its whole topic. */
 export const numbered = (name) => (name.includes("@") ? name : `${name}@0`);
 
+/** Return the name under which a partition is listed and exported. */
+export const storedName = (name) => name.replace(/@0$/, "");
+
+export const isSamePartition = (one, other) => numbered(one) === numbered(other);
+
+/** Whether `name`, of a topic or of a partition, covers this partition. */
+export const covers = (name, partition) => name === topicOf(partition) || name === numbered(partition);
+
+/** Whether the nodes take a listed topic's name for all its partitions, as they do from feature level 10. */
+export const hasTopicNames = (topic) => topic.partitions[0] !== topicOf(topic.name);
+
 /** Whether a group's position is on a pattern, such as `@orders-*`. */
 export const isOnPattern = (position) => position.stream.startsWith("@");
 
 export const sum = (items, valueOf) => items.reduce((total, each) => total + valueOf(each), 0);
 
-/** Return the partitions of a topic among `streams`, in their order. */
+/** Return the partitions of a topic among `streams`, in their order, with `orders@0` as the first one's name. */
 export function partitionsOf(topic, streams) {
-  const byName = new Map(streams.map((each) => [each.name, each]));
-  const names = byName.get(topic)?.partitions ?? [topic];
-  return names.map((name) => byName.get(name)).filter(Boolean);
+  const byName = new Map(streams.map((each) => [numbered(each.name), each]));
+  const names = byName.get(numbered(topic))?.partitions?.map(numbered);
+  if (!names) return streams.filter((each) => each.name === topic);
+  return names.filter((name) => byName.has(name)).map((name) => ({ ...byName.get(name), name }));
 }
 
 /** Return the figures of all these partitions together. */

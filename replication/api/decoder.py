@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from ...common.headers import HEADER_LIST
 from ...common.units import KiB, MiB
@@ -20,8 +20,6 @@ from ...storage.batches.record import Record, StoredRecord
 from ...storage.errors import UnpacksTooLarge
 from ...storage.filesystem import Buffer
 from ..state.batch_cache import BatchCache
-
-T = TypeVar("T")
 
 INLINE_WEIGHT: Final = 1 * MiB
 """Weight up to which a job runs on the event loop: about 50 ms for the worst content."""
@@ -55,14 +53,14 @@ class Decoder:
         self._inline_weight = 0
         """Total weight of the jobs run on the event loop since the decoder last yielded to it."""
 
-    async def run(self, weight: int, job: Callable[[], T]) -> T:
+    async def run[T](self, weight: int, job: Callable[[], T]) -> T:
         """Return the result of `job`, which must not touch state that the event loop changes."""
         if weight > INLINE_WEIGHT:
             return await self._run_on_thread(job)
         await self.pace(weight)
         return job()
 
-    async def _run_on_thread(self, job: Callable[[], T]) -> T:
+    async def _run_on_thread[T](self, job: Callable[[], T]) -> T:
         self._heavy_jobs += 1
         try:
             with self._serving():

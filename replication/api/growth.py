@@ -12,9 +12,10 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from ..engine.engine import TICK_S, Engine
-from ..engine.state_size import STREAM_BYTES
+from ..engine.state_size import INDEX_BYTES, POSITION_BYTES, STREAM_BYTES
 from ..errors import LimitReached
 from ..model.partitions import partitions_of
+from ..state.added_partitions import shared_indexes
 from ..state.commands import (
     AcquireLease,
     AddPartitions,
@@ -98,11 +99,20 @@ class Growth:
         if not has_effect or new <= 0 or name in self.system_streams:
             return None
         more_bytes = STREAM_BYTES * (new + sum(self._new_partitions.values()))
+        if existing:
+            more_bytes += new * self._inherited_bytes(name)
         if not self._memory.has_room(more_bytes):
             growth = "new partitions" if existing else "a new stream"
             return self._memory.refusal(growth, more_bytes)
         self._new_partitions[name] = admitted + new
         return None
+
+    def _inherited_bytes(self, topic: str) -> int:
+        """Return the memory of the positions and indexes that a new partition gets."""
+        machine = self._machine
+        old = [machine.streams[name] for name in partitions_of(machine.streams, topic)]
+        position_bytes = sum(POSITION_BYTES + len(group) for group in machine.groups_of_topic(old))
+        return position_bytes + INDEX_BYTES * len(shared_indexes(old))
 
     def _describe_growth(self, command: Command) -> str | None:
         """Return what the command would add to the state; None if it is always admitted."""

@@ -6,14 +6,17 @@ A reader at the high watermark waits for an append instead of polling.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from operator import itemgetter
 
 from ...common.buffer_budget import BufferBudget
 from ...storage.batches.batch import Batch, size_of
 from ...storage.batches.record import StoredRecord
+from .. import levels
 from ..engine.engine import Engine
 from ..errors import (
     NoLeader,
@@ -25,7 +28,7 @@ from ..errors import (
     stream_replaced,
     unknown_stream,
 )
-from ..model.partitions import base_stream_name, partition_name, partitions_of
+from ..model.partitions import base_stream_name, partition_count, partition_name, partitions_of
 from ..model.patterns import Patterns
 from ..model.types import ReadResult, Receipt, StreamConfig, StreamInfo
 from ..raft.core import RaftCore
@@ -37,11 +40,13 @@ from ..state.duplicates import receipt
 from ..state.release import is_released
 from ..state.stream import Stream, describe
 from ..streams.global_order.order import GlobalOrder
+from ..streams.global_order.positions import GlobalPosition
 from ..streams.search.searches import Searches
 from ..streams.search.where import sources_in
-from .batch_reads import BatchReads, T, check_offset, resolve
+from .batch_reads import BatchReads, check_offset, resolve
 from .decoder import HEAVY, Decoder, batch_weight
 from .scan_slots import ScanSlots
+from .stream_changes import StreamChanges
 
 _RETRY_S = 0.02
 _GIVE_WAY_S = 0.001
@@ -81,6 +86,7 @@ class Reads(BatchReads):
         super().__init__()
         self.searches: Searches
         self.order = GlobalOrder(self)
+        self.changes = StreamChanges()
         self.decoder = Decoder(lambda: self._machine.cache)
         self._allowance = BufferBudget(_ALLOWANCE_BYTES)
         self._queued_reads: dict[tuple[int, int, int], _QueuedRead] = {}
@@ -94,6 +100,9 @@ class Reads(BatchReads):
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._change_waiters: defaultdict[str, dict[asyncio.Future[None], None]]
         self._change_waiters = defaultdict(dict)
+        self._next_stream_id = 0
+        self._has_topic_names = False
+        """These two are as of the last apply, to notice streams that have become topics."""
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Like the base class's, for a caller that decodes the batches without counting them.
@@ -125,7 +134,7 @@ class Reads(BatchReads):
         is_busy = self._queued_reads or self.decoder.is_backlogged
         return not is_busy or size_of(batches) <= _WAITING_BYTES_MAX
 
-    async def run_cpu_bound(self, job: Callable[[], T]) -> T:
+    async def run_cpu_bound[T](self, job: Callable[[], T]) -> T:
         """Run a long `job` that touches no files on a separate thread, so it delays no write."""
         return await self.decoder.run(HEAVY, job)
 
@@ -149,6 +158,7 @@ class Reads(BatchReads):
         self._core.watch_subscribers(self._change_waiters, self.order.waiters)
         self.searches = Searches(engine.background.indexer, self, lambda: engine.core.is_leader)
         self.order.attach(self._machine, self._files)
+        self.changes.attach(self._machine)
 
     def close(self) -> None:
         """Wake the readers that wait for records; they raise ShuttingDown."""
@@ -210,8 +220,7 @@ class Reads(BatchReads):
         """Return a stream's number of partitions as far as known here; 1 for `orders@2`."""
         if self._engine.stopped and is_released(self._machine):
             return 1
-        streams = self._machine.streams
-        return len(partitions_of(streams, name)) if partition_name(name, 1) in streams else 1
+        return partition_count(self._machine.streams, name)
 
     def partitions(self, name: str) -> list[str]:
         """Return the names of a stream's partitions, `name` first; empty if it does not exist."""
@@ -242,6 +251,16 @@ class Reads(BatchReads):
         if stream_id not in (None, stream.identity):
             raise stream_replaced(name, stream_id, stream.identity)
         return stream
+
+    def trimmed_until(self, stream: Stream) -> int | None:
+        """Return the stream's `Removal.trimmed_until`; None if it was never trimmed."""
+        newest = self._machine.removals.trims.get(stream.id)
+        return None if newest is None else newest.trimmed_until
+
+    def tombstones_from(self, stream: Stream) -> int | None:
+        """Return a compacted stream's `lost_tombstones_end`; None if that is not recorded."""
+        is_known = stream.is_compacted and self._machine.feature_level >= levels.KEPT_TOMBSTONES
+        return stream.lost_tombstones_end if is_known else None
 
     def sources_in(self, stream: Stream, names: Iterable[str]) -> dict[str, str]:
         """Return the source that each of a filter's names means in a stream."""
@@ -281,14 +300,14 @@ class Reads(BatchReads):
         """Raise OffsetTrimmed, BeyondHighWatermark or UnknownStream if `offset` is invalid."""
         check_offset(self.find(name), offset)
 
-    def is_small(self, stream: Stream, offsets: range) -> bool:
+    def is_small(self, stream: Stream, offsets: range, bytes_max: int = _SMALL_BYTES) -> bool:
         """Return whether the batches of `offsets` are in memory, small and uncompressed."""
         batches, size = self._machine.cache.of(stream.id), 0
         if not batches or offsets.start < batches[0].base_offset:
             return False
         for batch in from_offset(batches, offsets.start):
             size += batch.size
-            if batch.codec or size > _SMALL_BYTES:
+            if batch.codec or size > bytes_max:
                 return False
             if batch.next_offset >= offsets.stop:
                 break
@@ -458,6 +477,20 @@ class Reads(BatchReads):
                 return record
         return None
 
+    async def position_of(self, stream: Stream, offset: int) -> GlobalPosition | None:
+        """Return a record's position in the global order; None if it was removed."""
+        if offset < stream.log_start_offset:
+            return None
+        try:
+            batches = await self.batches(stream, offset, 1)
+        except OffsetTrimmed:
+            return None
+        if not batches or offset < batches[0].base_offset:
+            return None
+        places = batches[0].places()
+        _, index, number = places[bisect_right(places, offset, key=itemgetter(0))]
+        return GlobalPosition(index, number, stream.id, offset)
+
     async def _time_hint(self, stream: Stream, timestamp_ms: int) -> tuple[int, list[Batch]]:
         """Return an offset below which all records are older than `timestamp_ms`, and the batches
         there if a file has them. Raises OffsetTrimmed.
@@ -514,16 +547,41 @@ class Reads(BatchReads):
 
     def on_applied(self) -> None:
         """Wake the readers that wait for the entries just applied."""
+        self.changes.on_applied()
         if self.order.is_used:
             self.order.on_applied()
         for name in self._machine.changed:
             for waiter in self._change_waiters.get(name, ()):
                 resolve(waiter)
+        machine = self._machine
+        if machine.next_stream_id != self._next_stream_id or not self._has_topic_names:
+            self._wake_readers_of_new_topics()
         if self._applied_waiters:
             applied = self._core.applied_index()
             for index, waiter in self._applied_waiters:
                 if index <= applied:
                     resolve(waiter)
+
+    def _wake_readers_of_new_topics(self) -> None:
+        """Wake the readers of first partitions whose bare name has just become a topic's."""
+        machine = self._machine
+        if machine.feature_level < levels.TOPIC_NAMES:
+            return
+        if self._has_topic_names:
+            names = [
+                base_stream_name(name)
+                for name in machine.changed
+                if name.endswith("@1")
+                and name in machine.streams
+                and machine.streams[name].id >= self._next_stream_id
+            ]
+        else:
+            names = [name for name in self._change_waiters if self.partition_count(name) > 1]
+        self._next_stream_id = machine.next_stream_id
+        self._has_topic_names = True
+        for name in names:
+            for waiter in self._change_waiters.get(name, ()):
+                resolve(waiter)
 
 
 def _offsets_in(batch: Batch) -> Sequence[int]:

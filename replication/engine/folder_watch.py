@@ -8,6 +8,7 @@ nodes, and their processes then have the only copies.
     a sealed segment            is dropped, once a checkpoint covers its entries
     the checkpoint              is taken again
     `node`, `format`, `lock`    are written again
+    `log-end`, `commits`        are created again by their next write
 
 The streams' open segments are checked at each checkpoint, by `StreamFiles`.
 

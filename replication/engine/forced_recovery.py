@@ -5,8 +5,9 @@ The whole log counts as committed, whether or not a majority had it. The resulti
 new checkpoint, which replaces the old one by a rename, as any checkpoint does: before the rename
 the folder belongs to the old cluster, after it to the new one. The new cluster has a different id,
 so it refuses nodes with data of the old one. At first this node is the only voter; the others join
-with empty disks. Unless it is a rehearsal or restored from a backup, it fences the old cluster
-(`raft/fence.py`).
+with empty disks, and programs are served once a majority has. Unless it is a rehearsal or restored
+from a backup, it fences the old cluster (`raft/fence.py`), and keeps dialling the voters that it
+leaves out (`transport/former_voters.py`).
 """
 
 from __future__ import annotations
@@ -29,7 +30,13 @@ from ...storage.folder.node_mark import Succession
 from ...storage.inspection.stopped_folder import StoppedFolder
 from .. import levels
 from ..config import Address, ReplicaConfig
-from ..raft.members import Config, bootstrap_members, with_succession
+from ..raft.members import (
+    Config,
+    bootstrap_members,
+    with_former_voters,
+    with_succession,
+    with_wait_for_voters,
+)
 from ..state.commands import AppendBatch, Command, CreateStream, TrimStream, encode_commands
 from ..state.idempotency_keys import body_digest
 from ..state.machine import StateMachine
@@ -37,6 +44,7 @@ from ..state.sections import Snapshot
 from ..streams.inspection.survey import StreamExtent, Survey, extents, replay, survey
 from .job_delays import correct_delays, wall_time_of
 from .recovery import Recovered, open_folder, recover
+from .rollbacks import disk_id_known_to
 
 EVENTS = "_recoveries"
 """Name of the system stream that has one record for each forced recovery or restore."""
@@ -84,6 +92,8 @@ class Recovery:
     """Raft index up to which no record of the copied log is missing."""
     committed_index: int = 0
     """Raft index up to which the copied log is known to be committed; 0 up to version 0.3.0."""
+    awaits_voters: bool = False
+    """True if the new cluster serves programs only once a majority of its voters has joined."""
 
     def shared_until(self, term: int | None) -> int:
         """Return the last Raft index shared with an old node that had applied up to `term`.
@@ -153,6 +163,11 @@ def rebootstrap(
     """
     machine, folder = recovered.machine, recovered.folder
     shared = machine.applied_index if shared is None else shared
+    before = machine.members or Config(())
+    members = with_wait_for_voters(
+        bootstrap_members(before, cluster, folder.node_id, folder.disk_id),
+        is_wanted=machine.feature_level >= levels.AWAITED_VOTERS,
+    )
     done = Recovery(
         folder.node_id,
         machine.cluster_id,
@@ -165,11 +180,12 @@ def rebootstrap(
         fences and machine.feature_level >= levels.FENCING,
         shared,
         shared if committed is None else committed,
+        members.awaits_voters,
     )
     write_applied(recovered)
     state_ms = wall_time_of(machine) if state_ms is None else state_ms
     correct_delays(machine, recovered.stream_files, state_ms, done.timestamp)
-    _bootstrap(recovered, cluster, done)
+    _bootstrap(recovered, members, done)
     _save_checkpoint(recovered, files)
     folder.keep_cluster_id(done.new_cluster_id)
     return done
@@ -235,14 +251,15 @@ def write_applied(recovered: Recovered) -> None:
     machine.backlog.mark_written(taken)
 
 
-def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recovery) -> None:
+def _bootstrap(recovered: Recovered, members: Config, done: Recovery) -> None:
     """Apply the new cluster's first entry, in a new term: its members and the recovery record."""
     machine, folder = recovered.machine, recovered.folder
     index = machine.applied_index + 1
     term = max(recovered.wal.term, machine.applied_term) + 1
-    before = machine.members or Config(())
-    members = bootstrap_members(before, cluster, folder.node_id, folder.disk_id)
-    origin = folder.node_id, folder.disk_id, done.last_index, done.last_term
+    dials_former_voters = done.fences and machine.feature_level >= levels.FORMER_VOTERS
+    members = with_former_voters(members, machine.members if dials_former_voters else None)
+    known_disk_id = disk_id_known_to(machine.members or Config(()), folder)
+    origin = folder.node_id, known_disk_id, done.last_index, done.last_term
     succession = Succession(done.old_cluster_id or "", done.new_cluster_id, *origin)
     machine.apply_membership(index, with_succession(members, succession if done.fences else None))
     machine.cluster_id = done.new_cluster_id

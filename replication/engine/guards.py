@@ -26,7 +26,7 @@ from typing import NamedTuple, TypeAlias
 from ...common.rate_limit import rate_limited
 from ..errors import ConditionFailed, NoLeader, Refused, UnknownStream, unknown_stream
 from ..model.partitions import base_stream_name
-from ..model.types import NoRecord
+from ..model.types import Append, NoRecord
 from ..state.commands import (
     AddPartitions,
     AppendBatch,
@@ -34,6 +34,7 @@ from ..state.commands import (
     DeleteStream,
     EndTransaction,
     HoldBatch,
+    PublishRestore,
     Transact,
 )
 from ..state.duplicates import FirstReceipt, may_be_duplicate
@@ -101,15 +102,25 @@ class AppendCondition(NamedTuple):
     stream: str
     condition: NoRecord
     part_index: int | None
+    is_bare: bool = False
+    """True if the client gave a bare name: the condition then covers all partitions if it can."""
+
+
+def conditions_of(append: Append, part_index: int | None = None) -> list[AppendCondition]:
+    is_bare = append.routing is not None
+    name = base_stream_name(append.stream) if is_bare else append.stream
+    return [AppendCondition(name, each, part_index, is_bare) for each in append.conditions]
 
 
 class StreamConditions:
     """One command's append conditions on one stream, and how far they have been checked."""
 
-    __slots__ = ("checked_to", "conditions", "indexes", "next_partition", "stream")
+    __slots__ = ("checked_to", "conditions", "indexes", "name", "next_partition", "stream")
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
+        self.name = stream.name
+        """The name by which a refusal refers to the stream."""
         self.indexes = dict(stream.indexes)
         """The index definitions with which the conditions were interpreted."""
         self.conditions: dict[ExcludedRecords, None] = {}
@@ -202,7 +213,7 @@ class Guard:
                     broken = next(each for each in watch.conditions if each in matches)
                     if isinstance(found := matches[broken], Exception):
                         return refuse_after_error(stream.name, found, broken.part_index)
-                    return condition_failed(stream.name, found, broken.part_index)
+                    return condition_failed(watch.name, found, broken.part_index)
                 watch.checked_to = batch.next_offset
         return Verdict.HOLDS
 
@@ -212,7 +223,7 @@ class Guard:
             return Verdict.BEHIND
         if isinstance(command, AppendBatch):
             return self._check_pending_append((number, 0), command)
-        if isinstance(command, DeleteStream | AddPartitions):
+        if isinstance(command, DeleteStream | AddPartitions | PublishRestore):
             is_watched = any(base_stream_name(name) == command.name for name in self.watches)
             return Verdict.WAIT if is_watched else Verdict.HOLDS
         if isinstance(command, EndTransaction):
@@ -315,8 +326,9 @@ class SameStream:
         if stream.identity != self._stream_id:
             detail = f"stream {self._name}: expected id {self._stream_id}, got {stream.identity}"
             return UnknownStream(detail, stream=self._name)
+        topic = base_stream_name(self._name)
         for _, command in ahead:
-            if isinstance(command, DeleteStream) and command.name == base_stream_name(self._name):
+            if isinstance(command, DeleteStream | PublishRestore) and command.name == topic:
                 return Verdict.WAIT
         return Verdict.HOLDS
 
@@ -336,7 +348,7 @@ def condition_failed(stream: str, offset: int, part_index: int | None) -> Refuse
 def undecidable_refusal(detail: str, part_index: int | None, **facts: int | str) -> Refused:
     """Return the refusal for a condition that can be neither proved nor disproved.
 
-    `actual` is -1, because released clients treat a real offset as proof that an earlier attempt of
+    `actual` is -1, because clients treat a real offset as proof that an earlier attempt of
     the append failed too.
     """
     return _with_part_index(ConditionFailed(detail, actual=-1, **facts), part_index)

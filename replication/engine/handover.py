@@ -22,8 +22,6 @@ from .flush_times import HORIZONS_S
 from .reports import Reports, Tenure
 
 logger = logging.getLogger(__name__)
-_background_logger = logging.getLogger("cute_logger.replication.engine.background")
-"""The released logger of the transfers from a node that is drained or low on space."""
 
 CHECK_S = 0.1
 RETRY_S = 3.0
@@ -150,7 +148,7 @@ class Handover:
             self._low_space_transfer_at = now + RELIEVE_S
             if (successor := core.successor()) is not None:
                 extra = {"to": successor}
-                _background_logger.warning("transferring leadership: low disk space", extra=extra)
+                logger.warning("transferring leadership: low disk space", extra=extra)
                 core.transfer_leadership(successor)
 
     def leave_if_drained(self, now: float, *, is_leading: bool) -> None:
@@ -169,7 +167,7 @@ class Handover:
         if (successor := core.successor()) is not None:
             self._drained_transfer_at = now + RELIEVE_S
             extra = {"to": successor}
-            _background_logger.info("transferring leadership: this node is drained", extra=extra)
+            logger.info("transferring leadership: this node is drained", extra=extra)
             core.transfer_leadership(successor)
 
     def _is_within_tenure(self, fault: Fault, now: float) -> bool:
@@ -236,7 +234,7 @@ class Handover:
     def _hang(self, now: float, peers: dict[str, Latency]) -> Fault | None:
         if (wait_s := self._own.flushes.running_s(now)) <= WAL_HANG_S:
             return None
-        # A build that reports no latencies is assumed to be healthy.
+        # A voter that has not reported its latencies yet is assumed to be healthy.
         disks = dict.fromkeys(filter(self._reports.is_responsive, self._voters()), 0.0)
         disks |= {peer: _disk_s(latency) for peer, latency in peers.items()}
         better = {peer: each for peer, each in disks.items() if RATIO * each < wait_s}
@@ -380,7 +378,7 @@ def _disk_over_s(latency: Latency, horizon: int) -> float:
     """Like `_disk_s`, but include the slow flushes within `HORIZONS_S[horizon]`."""
     if horizon < len(latency.slow_flushes_us):
         return max(_disk_s(latency), latency.slow_flushes_us[horizon] / 1e6)
-    return math.inf if horizon else _disk_s(latency)  # an older build does not report stalls
+    return math.inf if horizon else _disk_s(latency)  # the peer has reported no slow flushes
 
 
 def _round_trips_over_us(latency: Latency, horizon: int) -> dict[str, int]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import NamedTuple
 
 from ...storage.errors import Damaged
@@ -14,6 +16,7 @@ from ...storage.folder.data_folder import DataFolder, set_aside
 from ...storage.wal.segment import list_segments
 from ...storage.wal.wal import Wal
 from ..config import ReplicaConfig
+from ..raft.commit_marks import CommitMarks
 from ..raft.members import Config, Member, Members, decode_config
 from ..raft.upstream import COMMAND, MEMBERS
 from ..state import sections as snapshot
@@ -24,6 +27,7 @@ from ..streams.disk.given_up import recover_given_up
 from ..streams.disk.stream_files import StreamFiles
 from ..streams.indexes.files import IndexFiles
 from ..streams.snapshots.staging import finish_install, is_fetching
+from .rollbacks import check_can_rejoin, open_marked_log
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +55,8 @@ def recover(config: ReplicaConfig, files: FileSystem) -> Recovered:
     Entries after the checkpoint are applied again once a leader confirms that they are committed.
 
     A damaged folder is set aside if there are peers to fetch it from: the node restarts with an
-    empty disk and a new disk id, and so does not vote on what it lost.
+    empty disk and a new disk id, and so does not vote on what it lost. A folder whose log has only
+    lost its end gets a new disk id too, but keeps its data.
     """
     try:
         recovered = open_folder(config, files)
@@ -63,6 +68,10 @@ def recover(config: ReplicaConfig, files: FileSystem) -> Recovered:
             extra={"path": damage.path, "position": damage.position, "reason": damage.reason},
         )
     else:
+        with ExitStack() as opened:
+            opened.callback(recovered.close)
+            check_can_rejoin(config, recovered.folder, recovered.members)
+            opened.pop_all()
         if recovered.members.initial_members_differ():
             logger.warning(
                 "the configured members differ from those in the log: using the log's",
@@ -94,7 +103,8 @@ def _recover(
     streams.given_up = recover_given_up(files, folder, machine, states)
     streams.open(states, keeps_others=is_fetching(files, folder))
     _check_log_exists(folder, files)
-    wal = Wal.open(
+    open_log = partial(
+        Wal.open,
         folder.wal_folder,
         files=files,
         after=machine.applied_index,
@@ -102,6 +112,7 @@ def _recover(
         segment_bytes_max=limits.wal_segment_bytes,
         cache_bytes_max=limits.wal_cache_bytes,
     )
+    wal = open_marked_log(folder, open_log)
     if wal.term < wal.last_term:
         # A restored folder has a checkpoint and an empty log. If terms began again at 1, a node
         # with only that checkpoint would win votes against nodes with newer committed entries.
@@ -168,6 +179,8 @@ def _collect_members(
             elif members.cluster_id is None and entry.payload[:1] == COMMAND:
                 members.cluster_id = _cluster_id_in(entry.payload)
         at = entries[-1].index + 1
+    members.marks = CommitMarks.decode(folder.commit_marks.read())
+    members.marks.begin_run(wal, members.cluster_id, folder.disk_id, run_id=secrets.token_hex(8))
     members.overruled = folder.overruled
     # The folder may have become a cluster of its own since it was fenced.
     if folder.fence is not None and folder.fence.old_cluster_id == members.cluster_id:

@@ -11,13 +11,19 @@ from ..raft.core import RaftCore
 from ..runtime import clock
 from ..streams.repair.repairs import Repairs
 from .reception import Reception
+from .rollbacks import Rollbacks
 
 
 class ServiceWatch:
     """Tracks whether this node, as the leader, refuses appends or lets them wait."""
 
     def __init__(
-        self, core: RaftCore, repairs: Repairs, measures: Counters, reception: Reception
+        self,
+        core: RaftCore,
+        repairs: Repairs,
+        measures: Counters,
+        reception: Reception,
+        rollbacks: Rollbacks,
     ) -> None:
         self.reception = reception
         self.refuses_appends = False
@@ -29,6 +35,7 @@ class ServiceWatch:
         self._core = core
         self._repairs = repairs
         self._measures = measures
+        self._rollbacks = rollbacks
         self._applied_index, self._applied_at = 0, math.inf
         """The leader's last progress while it has entries in flight; otherwise infinity."""
 
@@ -58,4 +65,6 @@ class ServiceWatch:
             catch_up=self.catch_up,
             keeps_readers=self.reception.keeps_readers,
             is_receiving=self.reception.is_receiving,
+            rollback_reason=self._rollbacks.reason,
+            has_rejoined=self._rollbacks.has_rejoined,
         )

@@ -45,14 +45,17 @@ class StateSize:
         """Return the bytes of each of `PARTS`."""
         machine = self._machine
         counts = self.counter.latest()
+        restores = machine.restores.by_name.values()
         stream_count = len(machine.streams) + len(machine.staging_streams)
+        stream_count += sum(len(each.names) for each in restores)
+        job_count = machine.groups.jobs.open_count + sum(each.jobs.open_count for each in restores)
         receipt_bytes = sum(table.size_bytes for table in machine.transaction_tables)
         return {
             "keys": machine.key_total.size_bytes,
             "streams": STREAM_BYTES * stream_count + INDEX_BYTES * counts.index_count,
             "segments": SEGMENT_BYTES * counts.segment_count,
             "groups": self._group_bytes(),
-            "jobs": JOB_BYTES * machine.groups.jobs.open_count,
+            "jobs": JOB_BYTES * job_count,
             "producers": self._producer_bytes(),
             "transactions": receipt_bytes + machine.open_transactions.size,
             "tokens": TOKEN_BYTES * len(machine.tokens),
@@ -61,10 +64,11 @@ class StateSize:
     def _group_bytes(self) -> int:
         groups = self._machine.groups
         kafka_groups = self._machine.group_metadata
+        staged = (each.positions for each in self._machine.restores.by_name.values())
+        tables = groups.position_table, *staged
         return (
             GROUP_BYTES * len(groups)
-            + POSITION_BYTES * groups.position_table.count
-            + groups.position_table.text_length
+            + sum(POSITION_BYTES * table.count + table.text_length for table in tables)
             + QUEUE_BYTES * groups.jobs.queue_count
             + KAFKA_GROUP_BYTES * len(kafka_groups.by_group)
             + kafka_groups.size

@@ -9,12 +9,10 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from ..state.machine import StateMachine
 from ..state.stream import Stream
-
-_Found = TypeVar("_Found")
 
 STEP_COST: Final = 8_000
 """Cost at which a step ends, in visits of a table's row, such as a segment or a position."""
@@ -80,9 +78,9 @@ class StreamScan:
         """Do not skip the next pass: its result depends on something else that has changed."""
         self._scanned_index = -1
 
-    def step(
-        self, find: Callable[[list[Stream], int], Iterable[_Found]], now_ms: int
-    ) -> list[_Found]:
+    def step[Found](
+        self, find: Callable[[list[Stream], int], Iterable[Found]], now_ms: int
+    ) -> list[Found]:
         """Continue the pass, or begin one; return what `find` yields for the step's streams."""
         machine = self._machine
         if not self._unvisited:

@@ -10,7 +10,7 @@ from ...common.health.model import CatchUp
 from ...common.health.status import ClusterInfo, NodeInfo
 from ...storage.numbers import Number
 
-# The names of the status classes in OpenAPI, and in earlier releases of the node.
+# The names of the status classes in OpenAPI.
 ClusterStatus: TypeAlias = ClusterInfo
 NodeStatus: TypeAlias = NodeInfo
 
@@ -36,7 +36,7 @@ class Latency(msgspec.Struct, frozen=True, array_like=True):
     longest_trips_us: dict[str, Number] = {}
     """The longest of the recent round trips to each peer in `round_trips_us`."""
     cpu_limit_millicores: Number | None = None
-    """The CPU limit, or 0 without one; None from a build that does not report it."""
+    """The CPU limit, or 0 without one."""
     cpu_throttled_percent: Number | None = None
 
 
@@ -67,6 +67,8 @@ class Service(msgspec.Struct, frozen=True, array_like=True):
     catch_up: CatchUpReport | None = None
     keeps_readers: bool | None = None
     is_receiving: bool | None = None
+    rollback_reason: str | None = None
+    has_rejoined: bool | None = None
 
 
 class Health(msgspec.Struct, frozen=True, array_like=True):

@@ -153,7 +153,7 @@ def partitions_in(assignment: bytes) -> set[tuple[str, int]]:
                 return set()
             topic = name.decode()
             partitions.update((topic, number) for number in read(f">{count}i"))
-    except (struct.error, UnicodeDecodeError):
+    except struct.error, UnicodeDecodeError:
         return set()
     return partitions
 

@@ -70,8 +70,7 @@ LIMITS: Final[Mapping[str, Limit]] = {
     "positions_in_all": Limit(
         500_000,
         "positions of consumer groups in all streams",
-        "No new group can start in a stream that has 1,000 positions. Below feature level 6 the"
-        " limit is 20,000 across all streams.",
+        "No new group can start in a stream that has 1,000 positions.",
         "remove unused groups: `cute group rm NAME --idle 30d`",
         most_before=20_000,
     ),
@@ -154,16 +153,17 @@ LIMITS: Final[Mapping[str, Limit]] = {
     "transactions": Limit(
         300_000,
         "transaction parts in the last ten minutes, plus two for each transaction",
-        "A transaction that is retried ten minutes later is applied again. From feature level 9"
-        " on, the keys that the Python client generates and all other keys each have this limit.",
+        "A transaction that is retried ten minutes later is applied again. The keys that the Python"
+        " client generates and all other keys each have this limit.",
         "use fewer, larger transactions",
     ),
     "producers": Limit(
         10_000,
         "producers active in the last ten minutes",
-        "A producer that has appended nothing for ten minutes must register again. From feature"
-        " level 9 on, named and anonymous producers each have this limit, a name keeps its fence,"
-        " and a Kafka producer with a transactional id continues.",
+        "A producer that has appended nothing for ten minutes must register again. Named and"
+        " anonymous producers each have this limit, a name keeps its fence, and a Kafka producer"
+        " with a transactional id continues. One with an open transaction is never evicted: if all"
+        " have one, a new name waits.",
         "create fewer clients, and reuse them",
     ),
     "producer_names": Limit(
@@ -178,7 +178,7 @@ LIMITS: Final[Mapping[str, Limit]] = {
         10_000,
         "streams to which producer {producer} appends",
         "The producer must register again to append to another stream; the native clients do so"
-        " automatically. Kafka producers have no limit; below feature level 6 they are refused.",
+        " automatically. Kafka producers have no limit.",
         "spread the streams over several producers",
         most_before=1_000,
     ),
@@ -186,7 +186,8 @@ LIMITS: Final[Mapping[str, Limit]] = {
         200_000,  # about 150 MB
         "producer-stream pairs active in the last ten minutes",
         "A producer that has appended nothing for ten minutes is evicted, as at the limit"
-        " `producers`.",
+        " `producers`. Producers with open transactions stay, and have this limit separately: their"
+        " writes to further streams wait.",
         "let each producer append to fewer streams or partitions",
     ),
 }

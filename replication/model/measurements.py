@@ -6,16 +6,14 @@ at one that is negative, or beyond 63 bits.
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from ...storage.numbers import clamp
 
-T = TypeVar("T", bound=msgspec.Struct)
 
-
-def bounded(message: T) -> T:
+def bounded[T: msgspec.Struct](message: T) -> T:
     """Return a copy of `message` with each integer, at any depth, in the range of `Number`."""
     return type(message)(*map(_bounded_field, msgspec.structs.astuple(message)))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 BLOCK_OFFSETS: Final = 2048
@@ -20,6 +21,14 @@ class OffsetSet:
     def __contains__(self, offset: int) -> bool:
         number, bit = divmod(offset, BLOCK_OFFSETS)
         return bool(self.blocks.get(number, 0) >> bit & 1)
+
+    def __iter__(self) -> Iterator[int]:
+        """Yield the offsets in ascending order."""
+        for number, bits in sorted(self.blocks.items()):
+            while bits:
+                lowest = bits & -bits
+                yield number * BLOCK_OFFSETS + lowest.bit_length() - 1
+                bits ^= lowest
 
     def add(self, offset: int) -> None:
         number, bit = divmod(offset, BLOCK_OFFSETS)

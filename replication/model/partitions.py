@@ -1,23 +1,33 @@
 """Streams of several partitions, which Kafka's clients distribute among consumers.
 
-Each partition is a stream. The first has the plain name, `orders`; the others have their number as
-a suffix: `orders@1`, `orders@2`. They are created, altered and deleted together, and nothing else
-can have such a name.
+Each partition is a stream. The first is stored under the bare name, `orders`; the others have their
+number as a suffix: `orders@1`, `orders@2`. They are created, altered and deleted together, and
+nothing else can have such a name. To clients the bare name is the topic, and `orders@0` its first
+partition; only requests and responses have that name.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Container
 from typing import Final
+
+from ..errors import PartitionRequired
 
 PARTITIONS_MAX: Final = 1_000
 COPY_RECIPE: Final = "docs/reference/topics.md#copying-to-another-number-of-partitions"
 """The manual's section that messages name for a copy with another number of partitions."""
 _MARK: Final = "@"
+FIRST_SUFFIX: Final = "@0"
 
 
 def partition_name(whole: str, number: int) -> str:
     return f"{whole}{_MARK}{number}" if number else whole
+
+
+def topic_partition_name(topic: str, number: int) -> str:
+    """Return the name by which clients know a partition of a topic: `orders@0` for the first."""
+    return f"{topic}{_MARK}{number}"
 
 
 def base_stream_name(name: str) -> str:
@@ -37,6 +47,23 @@ def partitions_of(streams: Container[str], whole: str) -> list[str]:
     while (name := partition_name(whole, len(names))) in streams:
         names.append(name)
     return names
+
+
+def partition_count(streams: Container[str], whole: str) -> int:
+    """Return a stream's number of partitions; 1 for a partition's name, or a missing stream."""
+    if partition_name(whole, 1) not in streams:
+        return 1
+    numbers = range(PARTITIONS_MAX)
+    return bisect_left(numbers, True, 2, key=lambda at: partition_name(whole, at) not in streams)
+
+
+def partition_required(topic: str, count: int, advice: str) -> PartitionRequired:
+    """Return the refusal of a call on a topic; `advice` gives the cause and the call to use."""
+    names = [topic_partition_name(topic, number) for number in range(count)]
+    listed = ", ".join(names) if count <= 3 else f"{names[0]} to {names[-1]}"
+    refusal = PartitionRequired(f"{topic} is a topic ({listed}): {advice}", stream=topic)
+    refusal.facts["partitions"] = names
+    return refusal
 
 
 def why_not_fewer(name: str, count: int, wanted: int) -> str:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Final, NamedTuple, TypeGuard
 
 import msgspec
 
+from ...common.partitioners import Partitioner
 from ...storage.batches.batch import Batch
 from ...storage.batches.codec import CODEC_NONE
 from ...storage.indexes.values import TermType
@@ -45,23 +47,52 @@ class NoRecord:
     items: AskedItems
     after: int
     """Only records after this offset count; -1 covers the whole stream."""
-    is_query: bool = True
-    """False for a condition on one key or index value, which works at every feature level."""
     stream_id: str | None = None
     """The id that the stream must have; None for any.
 
     If `items` is empty, only the id is checked.
     """
 
+    @property
+    def can_cover_topic(self) -> bool:
+        """False if it has an offset or an id, each of which belongs to one partition."""
+        return self.after < 0 and self.stream_id is None
+
+    @property
+    def only_key(self) -> bytes | None:
+        """The key, if the query asks for one key and nothing else, as `unchanged` does."""
+        match self.items:
+            case [[RequestedTerm(index=None, values=[(key, _)])]]:
+                return key
+        return None
+
     @classmethod
-    def with_value(
-        cls, value: bytes, after: int, index: str | None = None, type_: TermType = "auto"
-    ) -> NoRecord:
+    def with_value(cls, value: bytes, after: int, index: str | None = None) -> NoRecord:
         """Return the condition that no record after offset `after` has `value`.
 
         The value is looked up in the secondary index `index`, or in the key if `index` is None.
         """
-        return cls([[RequestedTerm(index, [(value, type_)])]], after, is_query=False)
+        return cls([[RequestedTerm(index, [(value, "auto")])]], after)
+
+
+class Routing(NamedTuple):
+    """How the keys of appends by a bare name map to partitions."""
+
+    partitions: int
+    partitioner: Partitioner | None
+    is_ready: bool
+    """False until the partitioner is set, and the keys of a compacted topic are checked."""
+
+
+TO_FIRST: Final = Routing(-1, None, is_ready=True)
+"""Marks an append that stays in the first partition, but whose conditions may cover the topic."""
+UNROUTED: Final = Routing(1, None, is_ready=True)
+"""The routing of a stream with one partition, and of every stream below feature level 10."""
+
+
+def is_routed(routing: Routing | None) -> TypeGuard[Routing]:
+    """Return whether the partition of an append with `routing` depends on its topic."""
+    return routing is not None and routing != TO_FIRST
 
 
 class Append(msgspec.Struct, frozen=True):
@@ -87,6 +118,11 @@ class Append(msgspec.Struct, frozen=True):
     """
     keyless: int = 0
     """Number of records without a key: a compacted stream refuses a batch that has any."""
+    routing: Routing | None = None
+    """The routing that chose `stream`; None if the client named the partition itself.
+
+    The append is refused if its topic has another one by then. Its conditions cover the topic.
+    """
 
 
 class Receipt(msgspec.Struct, frozen=True, gc=False):
@@ -125,8 +161,13 @@ class StreamInfo:
     last_timestamp: int | None
     """Timestamp of the newest record, ms since the epoch; null if there never was one."""
     partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
-    """Names of the partitions, if there are several; the other fields describe the requested one.
-    """
+    """Names of a topic's partitions; the other fields then describe the first one."""
+    trimmed_until: int | msgspec.UnsetType = msgspec.UNSET
+    """Time from which no trim has removed a record, in ms; 0 if retention made the last removal.
+    Missing if unknown, and in listings."""
+    tombstones_from: int | msgspec.UnsetType = msgspec.UNSET
+    """Offset from which compaction has removed no expired tombstone. Missing if unknown, in a
+    stream without compaction, and in listings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,10 +351,9 @@ class WorkerRequest:
     begun: Sequence[LeasedJobs] = ()
     """Prefetched jobs that the worker starts processing now."""
     is_ahead: bool = False
-    """True if the worker prefetches the new jobs, and reports later which ones it starts.
-
-    Below feature level 6, all jobs count as started as soon as they are handed out.
-    """
+    """True if the worker prefetches the new jobs, and reports later which ones it starts."""
+    is_bare: bool = False
+    """True if the worker gave a bare name, so that it stops waiting once that is a topic's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,10 +374,10 @@ class TakenJobs:
     """The group's committed offset: all records below it are done."""
     term: int
     index: int
-    suspects: list[int] | None = None
+    suspects: list[int]
     """Offsets of the new jobs that were held by a worker whose lease expired.
 
-    One of them may have crashed that worker. None below feature level 6.
+    One of them may have crashed that worker.
     """
 
 
@@ -350,8 +390,12 @@ class Transaction:
     commits: list[OffsetCommit]
     idempotency_key: str | None = None
     jobs: Sequence[DoneJobs] = ()
-    producer: tuple[int, int] | None = None
-    """Id and epoch of the producer whose open transaction this commits (`replica.producers`)."""
+    bare_positions: Mapping[tuple[str, int], str] = field(default_factory=dict)
+    """The streams that commits and jobs give by a bare name, which must not be a topic's; by the
+    part's list and its number there.
+    """
+    unrouted: Sequence[Append] | None = None
+    """The appends as the client sent them, by which a retry is recognized; None if as `appends`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ Invariants:
 
 - Nothing that promises durability leaves before it is durable (the gate), and the leader's own copy
   counts only after its own fsync: a follower's match index is capped by the leader's durable index.
-- Only an entry whose term differs is truncated, never one at or below the commit index: that stops
-  the node.
+- Only an entry whose term differs is truncated, never one at or below the commit index or this
+  node's commit mark: that stops the node.
 - The commit index moves only to what the current message has verified.
 - Replies carry the term and echo the sequence; those of another term are ignored.
 - A voter counts once, and only if it is a member by the newest config in the log (`members.py`).
@@ -358,6 +358,10 @@ class RaftCore:
             self._applier.on_durable()
         if self._leadership is not None:
             self._leadership.replicator.update_match_indexes()
+
+    def advance_commit_mark(self) -> None:
+        """Bring this node's own mark in `members.marks` up to date."""
+        self.members.marks.advance(self.journal.wal, self._raft.commit_index)
 
     def on_entries_loaded(self) -> None:
         """Make the next tick use the entries that were just loaded from disk."""

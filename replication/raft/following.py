@@ -70,7 +70,8 @@ class Follower:
             entries = entries[len(skipped) :]
         elif journal.term_at(message.prev_index) != message.prev_term:
             self._check_committed(node, message.prev_index, message.prev_term)
-            self._reply(node, message, self._matching_index() + 1, success=False)
+            matching = max(self._matching_index(), self._known_commit())
+            self._reply(node, message, matching + 1, success=False)
             return
         # 3 and 4. Delete conflicting entries, and append the new ones.
         self._append_new(node, entries)
@@ -135,7 +136,7 @@ class Follower:
 
         Raft rules that out, unless a voter has lost what it acknowledged but kept its disk id.
         """
-        if index > self._raft.commit_index:
+        if index > self._known_commit():
             return
         journal = self._journal
         if index < journal.base_index:
@@ -144,6 +145,10 @@ class Follower:
             is_conflict = term != journal.term_at(index)
         if is_conflict:
             raise CommitConflict(node.id, index)
+
+    def _known_commit(self) -> int:
+        """Return the newest Raft index known to be committed, also from before a restart."""
+        return max(self._raft.commit_index, self._members.marks.own.raft_index)
 
     def _update_members(self, node: Peer, first: int, new: list[Entry]) -> None:
         """Update the members after the log has changed from Raft index `first` on."""
@@ -223,9 +228,9 @@ class Follower:
         """Store a snapshot offer for the engine to fetch, unless its index is committed here."""
         if not self._accept_leader(node, offer):
             return
+        self._check_committed(node, offer.index, offer.index_term)
         if offer.index <= self._raft.commit_index:
             # Entries that are committed here are in the leader's log too.
-            self._check_committed(node, offer.index, offer.index_term)
             self._reply(node, offer, self._raft.commit_index + 1, success=True)
             return
         self._context.snapshots.receive(node.id, offer)

@@ -17,8 +17,6 @@ from .transfer import LeadershipTransfer
 from .upstream import COMMAND, MEMBERS, Peer
 
 logger = logging.getLogger(__name__)
-core_logger = logging.getLogger("cute_logger.replication.raft.core")
-"""Changes of leader and of members are logged under one released name."""
 
 BATCH_BYTES = 1 << 20
 """The most bytes of entries in one AppendEntries; a larger entry is sent alone."""
@@ -73,16 +71,14 @@ class Leadership:
         if not self._members.is_known:
             self.append_config(self._members.bootstrap_config(self._roster.disk_ids))
         self.replicator.has_unsent = True
-        core_logger.info(
-            "became leader", extra={"term": self._raft.term, "index": self._noop_index}
-        )
+        logger.info("became leader", extra={"term": self._raft.term, "index": self._noop_index})
 
     def end(self) -> None:
         """Fail the waiting reads, and report each proposal's outcome as unknown."""
         if self.transfer.is_sent:
-            core_logger.info("transferred leadership", extra={"term": self._raft.term})
+            logger.info("transferred leadership", extra={"term": self._raft.term})
         else:
-            core_logger.warning("lost leadership", extra={"term": self._raft.term})
+            logger.warning("lost leadership", extra={"term": self._raft.term})
         self.reads.fail()
         for proposal in self.proposals.values():
             proposal.on_unknown_outcome()
@@ -174,7 +170,7 @@ class Leadership:
         self._on_roster_changed()
         self.replicator.has_unsent = True
         roles = {member.id: member.role for member in config.members}
-        core_logger.info("changing membership", extra={"index": index, "members": roles})
+        logger.info("changing membership", extra={"index": index, "members": roles})
 
     def _append_automatic_change(self) -> None:
         """Append the next automatic membership change, if any: a new disk id or a promotion."""
@@ -240,7 +236,7 @@ class Replicator:
         if progress is None or reply.term != self._raft.term:
             return False
         if reply.sequence > self._context.sequence:
-            return False  # a build before 0.15.0 has rejected a message of an earlier process
+            return False  # it cannot be the reply to a message of this process
         now = clock.now()
         self._raft.responded_at[node] = now
         progress.sequence = max(progress.sequence, reply.sequence)

@@ -20,12 +20,16 @@ from ...storage.folder.node_mark import Succession
 from ..config import Port, address_text
 from ..errors import BadEntry, MembershipConflict
 from ..levels import FIRST_LEVEL
+from .commit_marks import CommitMarks
+from .messages import CommitMark, Hello
 
 LEARNER, VOTER = "learner", "voter"
 FORMER_MAX = 1000
 """Number of removed nodes that a config remembers, at most."""
 SUCCESSIONS_MAX = 16
 """Number of replaced clusters that a config remembers, at most."""
+FORMER_VOTERS_MAX = 16
+"""Number of former voters that a recovered cluster dials, at most."""
 _NAMING_FIELDS = 6
 """The number of leading `Member` fields hashed into the cluster id; every version has them."""
 
@@ -41,7 +45,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     becomes_voter: bool = False
     """True for a learner that the leader promotes once it has caught up."""
     is_drained: bool = False
-    """True if the node leads only when no other can. From feature level 3 on."""
+    """True if the node leads only when no other can."""
 
     @property
     def address(self) -> tuple[str, int]:
@@ -59,7 +63,17 @@ class Config(msgspec.Struct, frozen=True, array_like=True):
     former: tuple[str, ...] = ()
     """Ids of removed nodes, oldest first. They may still have their TLS keys."""
     successions: tuple[Succession, ...] = ()
-    """The forced recoveries that led to this cluster, oldest first. From feature level 6 on."""
+    """The forced recoveries that led to this cluster, oldest first."""
+    former_voters: tuple[Member, ...] = ()
+    """The voters that those recoveries have left out, oldest first; members keep dialling them.
+
+    From feature level 10 on.
+    """
+    awaits_voters: bool = False
+    """True from a restore or forced recovery until a majority of the intended voters votes.
+
+    The cluster serves no programs meanwhile. From feature level 10 on.
+    """
 
     @classmethod
     def of(cls, members: Iterable[Member]) -> Config:
@@ -68,20 +82,42 @@ class Config(msgspec.Struct, frozen=True, array_like=True):
     def get(self, node: str) -> Member | None:
         return next((member for member in self.members if member.id == node), None)
 
+    def lists(self, node: str) -> bool:
+        """Return whether `node` is a member or a former voter."""
+        return any(each.id == node for each in (*self.members, *self.former_voters))
+
     def put(self, member: Member) -> Config:
         """Return this config with `member` added, or replacing the one with its id."""
         others = (each for each in self.members if each.id != member.id)
         former = tuple(node for node in self.former if node != member.id)
-        return Config(Config.of([*others, member]).members, former, self.successions)
+        former_voters = tuple(
+            voter
+            for voter in self.former_voters
+            if voter.id != member.id and voter.address != member.address
+        )
+        members = Config.of([*others, member]).members
+        changed = msgspec.structs.replace(
+            self, members=members, former=former, former_voters=former_voters
+        )
+        return with_wait_for_voters(changed, is_wanted=self.awaits_voters)
 
     def without(self, node: str) -> Config:
-        """Return this config with `node` moved to the former members."""
+        """Return this config with `node` moved to the former members, and no longer dialled."""
         others = tuple(member for member in self.members if member.id != node)
-        return Config(others, (*self.former, node)[-FORMER_MAX:], self.successions)
+        former = (*(each for each in self.former if each != node), node)[-FORMER_MAX:]
+        former_voters = tuple(voter for voter in self.former_voters if voter.id != node)
+        changed = msgspec.structs.replace(
+            self, members=others, former=former, former_voters=former_voters
+        )
+        return with_wait_for_voters(changed, is_wanted=self.awaits_voters)
 
     def voters(self) -> dict[str, str | None]:
         """Return the voters' disk ids by node id."""
         return {member.id: member.disk_id for member in self.members if member.is_voter}
+
+    def intended_voters(self) -> tuple[Member, ...]:
+        """Return the voters, and the learners that will vote once they have caught up."""
+        return tuple(member for member in self.members if member.is_voter or member.becomes_voter)
 
 
 def encode_config(config: Config) -> bytes:
@@ -191,6 +227,12 @@ def bootstrap_members(
     return members
 
 
+def with_wait_for_voters(config: Config, *, is_wanted: bool) -> Config:
+    """Return `config`, awaiting voters if that `is_wanted` and no majority of them votes yet."""
+    has_majority = 2 * len(config.voters()) > len(config.intended_voters())
+    return msgspec.structs.replace(config, awaits_voters=is_wanted and not has_majority)
+
+
 def with_succession(config: Config, succession: Succession | None) -> Config:
     """Return `config` with the cluster replacement `succession` appended to its history.
 
@@ -198,6 +240,19 @@ def with_succession(config: Config, succession: Succession | None) -> Config:
     """
     successions = (*config.successions, succession)[-SUCCESSIONS_MAX:] if succession else ()
     return msgspec.structs.replace(config, successions=successions)
+
+
+def with_former_voters(config: Config, replaced: Config | None) -> Config:
+    """Return `config` with the voters of the `replaced` cluster that it lacks as its former voters.
+
+    The former voters of that cluster stay so. None clears them, so that only members are dialled.
+    """
+    voters = replaced.former_voters + replaced.intended_voters() if replaced else ()
+    addresses = {member.address for member in config.members}
+    left_out = tuple(
+        voter for voter in voters if config.get(voter.id) is None and voter.address not in addresses
+    )
+    return msgspec.structs.replace(config, former_voters=left_out[-FORMER_VOTERS_MAX:])
 
 
 def with_drained(config: Config, node: str, *, is_drained: bool) -> Config:
@@ -259,6 +314,8 @@ class Members:
         """Ids of the clusters that may not fence this node."""
         self.claimed_by: tuple[str, float] | None = None
         """The last node of an existing cluster that dialled this empty one, and the time."""
+        self.marks = CommitMarks()
+        """The committed entries that this disk and those of the peers are known to have."""
 
     @property
     def is_known(self) -> bool:
@@ -352,6 +409,14 @@ class Members:
         return self.newest.get(node) is not None or any(
             index >= applied and node in ids for index, ids in self._reported.values()
         )
+
+    def record_mark(self, hello: Hello, mark: CommitMark | None) -> None:
+        """Record the commit mark in a peer's report, unless this node belongs to no cluster yet.
+
+        It may then join another cluster, which was recovered from an earlier copy of that disk.
+        """
+        if self.cluster_id is not None:
+            self.marks.record(hello, mark)
 
     def record_peer_config(self, peer: str, index: int, ids: tuple[str, ...]) -> None:
         """Record that the newest config of `peer`, at Raft index `index`, has the members `ids`."""

@@ -14,7 +14,7 @@ connection. Numbers are bounded by what files and logs can store, and never nega
 from __future__ import annotations
 
 import struct
-from typing import TypeAlias, cast
+from typing import NamedTuple, TypeAlias, cast
 
 import msgspec
 import xxhash
@@ -37,6 +37,23 @@ class BadFrame(Exception):
     """The peer sent an invalid frame: its connection is closed."""
 
 
+class Opening(NamedTuple):
+    """The end of a node's log when a run began; see `commit_marks.py`."""
+
+    run_id: str
+    last_index: Number
+    last_term: Number
+
+
+class CommitMark(NamedTuple):
+    """A committed entry that a disk has for good, as one run of its node has stated."""
+
+    disk_id: str
+    run_id: str
+    raft_index: Number
+    term: Number
+
+
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """First frame of every connection: the dialling node, and the address of its HTTP server."""
 
@@ -53,15 +70,17 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     target: str
     """Id of the node that the sender means to reach; addresses may be out of date."""
     level: Number = FIRST_LEVEL
-    """The newest feature level that the sender supports."""
+    """The newest feature level that the sender supports. With the defaults, the `Hello` of every
+    release can be read, and refused with its cause.
+    """
     version: str | None = None
     """Version of the sender's build."""
     may_bootstrap: bool = True
-    """True if the sender's disk is empty and it would bootstrap. Builds that do not send this field
-    apply the same rule to their votes.
-    """
+    """True if the sender's disk is empty and it would bootstrap."""
     rack: str | None = None
-    """The sender's rack; None from builds whose followers serve no Kafka consumers."""
+    """The sender's rack, if it has one."""
+    opening: Opening | None = None
+    """The sender's log at its start; None from the previous release."""
 
     @property
     def is_empty(self) -> bool:
@@ -76,15 +95,16 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=13):
     is_stranger: bool
     """True if the dialler is not a member, or not any more."""
     succession: Succession | None = None
-    """The record that the dialler's cluster was replaced, if so; older builds ignore it."""
+    """The record that the dialler's cluster was replaced, if so."""
     has_leader: bool | None = None
     """Whether the refusing node belongs to a cluster that has a leader; set for non-members.
 
-    A node that had a leader in the last seconds, or has just started, reports True. None from
-    builds before 0.4.0.
+    A node that had a leader in the last seconds, or has just started, reports True.
     """
     cluster_id: str | None = None
     """The refusing node's cluster, if the dialler is refused for belonging to another one."""
+    lost_mark: CommitMark | None = None
+    """The entry that the dialler's disk has lost, if it is refused for that."""
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -111,7 +131,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     is_full: bool = False
     """True if the follower's disk is so full that it takes no entries."""
     has_subscribers: bool = False
-    """True if readers wait for records on the follower. Builds before 0.7.0 ignore it."""
+    """True if readers wait for records on the follower."""
 
 
 class CommitNotice(msgspec.Struct, frozen=True, array_like=True, tag=17):
@@ -131,7 +151,7 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag=16):
 
     term: Number
     sequence: Number = 0
-    """The heartbeat that the follower has accepted, or 0. Builds before 0.15.0 ignore it."""
+    """The heartbeat that the follower has accepted, or 0."""
 
 
 class Behind(msgspec.Struct, frozen=True, array_like=True):
@@ -155,10 +175,7 @@ class Reach(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
-    """A node's periodic report to peers of feature level 2 or more.
-
-    A build of level 2 reads `wall_ms` alone.
-    """
+    """A node's periodic report to its peers."""
 
     wall_ms: Number
     """The sender's wall clock, ms since the epoch."""
@@ -179,9 +196,11 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
     padding: bytes = b""
     """The payload of a probe, which the receiver echoes at once; see `engine/link_load.py`."""
     log_time: tuple[Number, Number] | None = None
-    """From a leader, its term and its log time in ms; builds before 0.8.0 ignore it."""
+    """From a leader, its term and its log time in ms."""
     memory: MemoryLimit | None = None
-    """The sender's memory limit; None if it has none, and before 0.11.0."""
+    """The sender's memory limit; None if it has none."""
+    commit_mark: CommitMark | None = None
+    """The sender's own mark; None from the previous release."""
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -226,7 +245,7 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
     request: Number
     term: Number = 0
-    """The follower's term after its reads began, or 0. Builds before 0.15.0 ignore it."""
+    """The follower's term after its reads began, or 0."""
 
 
 class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=9):

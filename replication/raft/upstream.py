@@ -24,7 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 import pysyncobj
 import pysyncobj.syncobj as syncobj
@@ -38,8 +38,6 @@ from ..config import Timing
 from ..runtime import clock
 from .fatal import Fatal
 from .messages import TimeoutNow, Vote, VoteRequest
-
-T = TypeVar("T")
 
 FOLLOWER: int = syncobj._RAFT_STATE.FOLLOWER
 CANDIDATE: int = syncobj._RAFT_STATE.CANDIDATE
@@ -69,7 +67,7 @@ class Peer(Node):  # type: ignore[misc]
     id = property(attrgetter("_id"))
 
 
-class UpstreamField(property, Generic[T]):
+class UpstreamField[T](property):
     """A property that exposes a name-mangled private field of SyncObj.
 
     A property over `attrgetter` runs no Python code when it is read, a hundred times a tick.

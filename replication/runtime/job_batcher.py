@@ -9,11 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from .runtime import Runtime, WorkerThread
-
-T = TypeVar("T")
 
 
 class JobBatcher:
@@ -25,7 +23,7 @@ class JobBatcher:
         self._waiting: dict[asyncio.Future[Any], Callable[[], Any]] = {}
         self._is_running = False
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         """Run `job` on the worker thread; return its result, or raise its exception."""
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting[result] = job

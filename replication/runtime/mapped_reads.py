@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from . import clock
 from .platforms import page_faults
-
-T = TypeVar("T")
 
 COLD_S: Final = 10.0
 """How long mapped reads stay off the event loop after a major page fault, in seconds."""
@@ -24,7 +22,7 @@ class MappedReads:
     def __init__(self) -> None:
         self._cold_until = -math.inf
 
-    def attempt(self, read: Callable[[], T]) -> T | None:
+    def attempt[T](self, read: Callable[[], T]) -> T | None:
         """Run `read` now and return its result; None if a worker thread must run it."""
         if clock.now() < self._cold_until:
             return None

@@ -16,9 +16,8 @@ from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
-T = TypeVar("T")
 QUICK_S = 0.002
 """The event loop blocks on jobs that usually take less than this many seconds.
 
@@ -39,7 +38,10 @@ class WorkerThread(enum.Enum):
     INDEX = "index"
     """The thread of secondary indexes, which no append or read waits for."""
     RELOAD = "reload"
-    """The thread that reads evicted WAL entries back, for which a commit may be waiting."""
+    """The thread that reads evicted WAL entries back, for which a commit may be waiting.
+
+    Since it is nearly always idle, it also writes the commit marks, which need no fsync.
+    """
 
 
 class Runtime(Protocol):
@@ -50,7 +52,7 @@ class Runtime(Protocol):
     def call_at(self, when: float, callback: Callable[[], None], /) -> object:
         """Call `callback` at the `clock.now` time `when`, or slightly later."""
 
-    def run(
+    def run[T](
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> None:
         """Run `job` on the worker thread, then `done` on the loop with the job's future."""
@@ -58,7 +60,7 @@ class Runtime(Protocol):
     def may_wait(self, seconds: float) -> bool:
         """Return whether the event loop may block on a job expected to take `seconds`."""
 
-    def run_quickly(
+    def run_quickly[T](
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
         """Run `job` on the worker thread and wait for it briefly. Return its future if it ends in
@@ -185,7 +187,7 @@ class AsyncioRuntime:
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
-    def run(
+    def run[T](
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> None:
         self._threads[thread].submit(job, done)
@@ -193,7 +195,7 @@ class AsyncioRuntime:
     def may_wait(self, seconds: float) -> bool:
         return seconds < QUICK_S
 
-    def run_quickly(
+    def run_quickly[T](
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
         return self._threads[thread].finish(job, done, 2 * QUICK_S)
@@ -212,7 +214,7 @@ def raise_if_failed(done: Future[Any]) -> None:
     done.result()
 
 
-def take_step(steps: Generator[None, None, T]) -> Future[T] | None:
+def take_step[T](steps: Generator[None, None, T]) -> Future[T] | None:
     """Run a generator until it yields; once it has ended, return its result or its exception."""
     outcome = FinishedFuture()
     try:
@@ -234,7 +236,7 @@ class Jobs:
         self._runtime = runtime
         self._guard = guard
 
-    def run(
+    def run[T](
         self,
         thread: WorkerThread,
         job: Callable[[], T],
@@ -243,7 +245,7 @@ class Jobs:
         """Run `job` on the worker thread, then `done` on the loop."""
         self._runtime.run(thread, job, partial(self._guard, done))
 
-    def run_steps(
+    def run_steps[T](
         self,
         thread: WorkerThread,
         steps: Generator[None, None, T],

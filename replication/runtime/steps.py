@@ -15,9 +15,7 @@ import heapq
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import islice
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 _SORTED_PER_STEP: Final = 5_000
 
@@ -47,7 +45,7 @@ def _resume_one(loop: asyncio.AbstractEventLoop) -> None:
         del _paused[loop]
 
 
-async def in_steps(items: Iterable[T], size: int) -> AsyncIterator[list[T]]:
+async def in_steps[T](items: Iterable[T], size: int) -> AsyncIterator[list[T]]:
     """Yield `items` in lists of up to `size`, and pause after each full list.
 
     Fewer than `size` items cause no pause. A list is taken from `items` in the step that yields it,

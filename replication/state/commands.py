@@ -22,6 +22,7 @@ from ..errors import BadEntry, InvalidRequest
 from ..levels import NEWEST_LEVEL, Level
 from ..model.group_metadata import Committer, GroupMetadata
 from ..model.partitions import PARTITIONS_MAX
+from ..model.restores import Label, Piece, StreamOutline
 from ..model.types import DoneJobs, LeasedJobs, ReturnedJobs
 from .compacted_run import CompactedRun
 from .tokens import Token
@@ -110,6 +111,8 @@ class TrimStream(msgspec.Struct, frozen=True, array_like=True, tag=6):
     timestamp: Timestamp
     stream_id: int | None = None
     """Id of the intended stream, so that a recreated stream is not trimmed."""
+    trimmed_until: Timestamp | None = None
+    """Time after the removed records' timestamps; 0 in a trim by retention, None if unknown."""
 
 
 class AlterStream(msgspec.Struct, frozen=True, array_like=True, tag=7):
@@ -146,6 +149,8 @@ class AcquireLease(msgspec.Struct, frozen=True, array_like=True, tag=9):
     member: str
     ttl_ms: Number
     timestamp: Timestamp
+    skips_gap: bool = False
+    """True to accept that the group has missed tombstones. From feature level 10 on."""
 
 
 class ReleaseLease(msgspec.Struct, frozen=True, array_like=True, tag=10):
@@ -212,7 +217,7 @@ class DropIndex(msgspec.Struct, frozen=True, array_like=True, tag=15):
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """Raise the feature level for all later commands, once every member supports it."""
+    """Raise the feature level for all later commands. Old archives have some that raise nothing."""
 
     level: Level
     timestamp: Timestamp
@@ -408,6 +413,59 @@ class MarkLetters(msgspec.Struct, frozen=True, array_like=True, tag=53):
     timestamp: Timestamp
 
 
+class RecordAction(AppendBatch, frozen=True, array_like=True, tag=54):
+    """Append the record of an action, if that has taken effect. From feature level 10 on.
+
+    It is an append to conditions and duplicate detection. Its own fields are stored after those of
+    `AppendBatch`, so a new field there needs a new tag here.
+    """
+
+    config: dict[str, int | str | bool] = {}
+    """Settings with which the stream is created if it is missing."""
+    action_size: Number = 0
+    """Number of the action's commands, which directly precede this one in its entry."""
+
+
+class BeginRestore(msgspec.Struct, frozen=True, array_like=True, tag=55):
+    """Begin or resume a stream's restore. This and the next three commands need level 10."""
+
+    name: str
+    run: Label
+    """A random id of the command's run, which owns the restore from now on."""
+    outline: StreamOutline
+    timestamp: Timestamp
+
+
+class StagePiece(msgspec.Struct, frozen=True, array_like=True, tag=56):
+    """Add a piece to a pending restore, unless it is a duplicate."""
+
+    name: str
+    run: Label
+    sequence: Number
+    """Number of the run's earlier pieces."""
+    piece: Piece
+    timestamp: Timestamp
+
+
+class PublishRestore(msgspec.Struct, frozen=True, array_like=True, tag=57):
+    """Make a complete restore a stream."""
+
+    name: str
+    run: Label
+    source: Label
+    """The outline's `source`, by which a duplicate is recognized."""
+    piece_count: Number
+    timestamp: Timestamp
+
+
+class DiscardRestore(msgspec.Struct, frozen=True, array_like=True, tag=58):
+    """Drop a pending restore, if this run owns it."""
+
+    name: str
+    run: Label
+    timestamp: Timestamp
+
+
 Command: TypeAlias = (
     AppendBatch
     | CreateStream
@@ -443,6 +501,11 @@ Command: TypeAlias = (
     | ExpireKeys
     | ResendLetter
     | MarkLetters
+    | RecordAction
+    | BeginRestore
+    | StagePiece
+    | PublishRestore
+    | DiscardRestore
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -474,7 +537,7 @@ def is_from_newer_build(payload: memoryview) -> bool:
     """Return whether an entry is well formed, and has an unknown command or feature level."""
     try:
         commands = msgspec.msgpack.decode(payload, type=list[list[Any]])
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return False
     tags = [each.__struct_config__.tag for each in get_args(Command)]
     for command in commands:

@@ -41,6 +41,11 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
 
     Such a run has no bitmap. From feature level 6 on.
     """
+    last_tombstone: tuple[Number, Number] | None = None
+    """Offset and Raft index of the last expired tombstone that the pass has found so far.
+
+    Recorded from feature level 10 on.
+    """
 
     @property
     def base_offset(self) -> int:

@@ -23,7 +23,15 @@ Runs that copy a staged segment into its partition do not count.
 class UnwrittenChanges:
     """One stream's applied batches and trims that are not yet written to its files."""
 
-    __slots__ = ("end_offset", "is_emptied", "log_start_offset", "rolls", "runs", "size_bytes")
+    __slots__ = (
+        "end_offset",
+        "first_offset",
+        "is_emptied",
+        "log_start_offset",
+        "rolls",
+        "runs",
+        "size_bytes",
+    )
 
     def __init__(self) -> None:
         self.runs: list[list[Batch]] = [[]]
@@ -31,6 +39,8 @@ class UnwrittenChanges:
 
         If the last list is empty, its segment is too.
         """
+        self.first_offset = 0
+        """Offset at which a new stream begins; above 0 only in a restore."""
         self.rolls = 0
         """Number of new segments that follow a segment with records."""
         self.size_bytes = 0
@@ -108,6 +118,10 @@ class DiskBacklog:
         unwritten.end_offset = batches[-1].base_offset + batches[-1].span
         unwritten.size_bytes += size
         self.unwritten_bytes += size
+
+    def begin_at_start(self, stream: Stream) -> None:
+        """Make the files of a stream that was just created begin at its log start offset."""
+        self.unwritten[stream.id].first_offset = stream.log_start_offset
 
     def end_segment(self, stream: Stream) -> None:
         unwritten = self.unwritten[stream.id]

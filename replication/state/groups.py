@@ -12,13 +12,16 @@ is replicated state, changed only in apply.
   undo a newer one. To rewind, commit without a lease.
 - Instead of one member at a time, many workers may share a stream (`jobs/`). The offset is then
   that of the first unfinished record. A lease or a commit ends this mode; both are refused while a
-  worker holds a record.
+  worker holds a record. From feature level 10 on, a consumer is also refused while any job is open:
+  it would erase the record of which later jobs are finished.
 
 Leases expire by a clock that accumulates the log time between entries that concern groups. At
 feature level 1 it uses those entries' timestamps.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -29,6 +32,7 @@ from ..errors import (
     BeyondHighWatermark,
     ConditionFailed,
     LeaseLost,
+    OffsetTrimmed,
     Refused,
     UnknownGroup,
 )
@@ -39,7 +43,7 @@ from ..model.types import CommitReceipt, GroupPosition, LeaseGrant, LeaseInfo
 from .commands import AcquireLease, CommitOffset, ReleaseLease, Timestamp
 from .jobs import JobTable
 from .jobs.queue import JobQueue
-from .positions import Copy, Lease, Position, PositionTable, Row
+from .positions import Copy, Lease, MissedTombstones, Position, PositionTable, Row
 from .stream import Stream
 
 IN_STREAM_SURE = 1_000
@@ -147,10 +151,25 @@ class GroupTable:
         position = self.find(commit.group, commit.stream) or _NOWHERE
         # A commit without a lease ends an expired one, so its holder cannot overwrite the offset.
         lease = position.lease if commit.lease is not None else None
+        started_at, missed = position.started_at, position.missed
+        if lease is None:
+            # Only a group that starts over is taken to have emptied its state.
+            starts_over = commit.offset <= stream.oldest_offset
+            if starts_over or position.offset is None or commit.offset < position.offset:
+                started_at = self._start_time()
+            if missed and (starts_over or first_unread(stream.name, commit.offset) >= missed.end):
+                missed = None
         self.jobs.forget(commit.group, commit.stream)
         offset, negative = (commit.offset, None) if commit.offset >= 0 else (None, commit.offset)
         position = Position(
-            offset, commit.timestamp, lease, commit.metadata, commit.leader_epoch, negative
+            offset,
+            commit.timestamp,
+            lease,
+            commit.metadata,
+            commit.leader_epoch,
+            negative,
+            started_at,
+            missed,
         )
         self.position_table.put(commit.group, stream.name, position)
         if commit.may_be_ahead:
@@ -158,6 +177,22 @@ class GroupTable:
         else:
             self.position_table.kafka_committers.discard(commit.group)
         return commit_receipt(commit, stream.next_offset, index, term)
+
+    def _start_time(self) -> int | None:
+        return self.time_ms if self.feature_level >= levels.KEPT_TOMBSTONES else None
+
+    def start_at_zero(
+        self, groups: Iterable[str], old: Sequence[str], new: Sequence[str], timestamp: int
+    ) -> None:
+        """Give each group the offset 0 in a topic's `new` partitions.
+
+        It has the time of the group's last commit in the `old` ones, so an idle group stays idle.
+        """
+        for group in groups:
+            times = ((self.find(group, name) or _NOWHERE).committed_at for name in old)
+            position = Position(0, max(filter(None, times), default=timestamp))
+            for name in new:
+                self.position_table.put(group, name, position)
 
     # ---- leases
 
@@ -169,13 +204,22 @@ class GroupTable:
         if position is None and (full := self._limit_refusal(command.stream)) is not None:
             return full
         position = position or _NOWHERE
+        if position.missed is not None:
+            if not command.skips_gap:
+                return _gap_refusal(command.group, position.missed, stream)
+            # Also for a standby, which is refused next, but must be able to replace the holder.
+            position = msgspec.structs.replace(position, missed=None)
+            self.position_table.put(command.group, stream.name, position)
         lease = position.lease
         if lease is not None and lease.member != command.member and self.left_ms(lease):
             return self._lease_lost(lease)
-        if (shared := self._worker_conflict(command.group, command.stream)) is not None:
+        shared = self.open_jobs_refusal(command.group, stream)
+        if (shared := shared or self._worker_conflict(command.group, command.stream)) is not None:
             return shared
         if lease is None or lease.member != command.member:
             lease_id = self.next_lease()
+            if not position.offset:
+                position = msgspec.structs.replace(position, started_at=self._start_time())
         else:
             # A renewal keeps its id; otherwise a retry after a lost response would fence itself.
             lease_id = lease.id
@@ -242,6 +286,23 @@ class GroupTable:
         member = member_of(held.member)
         detail = f"worker {member} holds some of the group's records"
         return LeaseLost(detail, member=member, expires_in_ms=left_ms)
+
+    def open_jobs_refusal(self, group: str, stream: Stream) -> LeaseLost | None:
+        """Return the refusal of a consumer, if the group's workers have open jobs in the stream."""
+        queue = self.jobs.find(group, stream.name)
+        if queue is None or self.feature_level < levels.KEPT_JOBS:
+            return None
+        count = sum(offset >= stream.log_start_offset for offset in queue.open)
+        if not count:
+            return None
+        detail = (
+            f"the group {group} belongs to workers, which have open jobs in {stream.name}. A"
+            " consumer would repeat finished jobs and ignore delays: give it another group, let"
+            " the workers finish, or reset the group with `cute group commit`"
+        )
+        held = self._worker_conflict(group, stream.name)
+        facts = held.facts if held is not None else {"member": None, "expires_in_ms": 0}
+        return LeaseLost(detail, **facts, open_jobs=count)
 
     def queue(self, group: str, stream: Stream) -> JobQueue | Refused:
         """Return the group's job queue, after dropping trimmed jobs and freeing due ones.
@@ -373,6 +434,24 @@ def _moves_backwards(commit: CommitOffset, offset: int, metadata: str) -> bool:
     if commit.offset == offset and is_global_order(commit.stream):
         return commit.metadata < metadata
     return commit.offset < offset
+
+
+def first_unread(name: str, committed: int) -> int:
+    """Return the first unread offset of a position; on a pattern, the first unread Raft index."""
+    return committed + 1 if is_global_order(name) else committed
+
+
+def _gap_refusal(group: str, missed: MissedTombstones, stream: Stream) -> OffsetTrimmed:
+    return OffsetTrimmed(
+        f"compaction has removed tombstones of {missed.stream} before the group {group} read them,"
+        " so it may still hold deleted keys. Empty its state and move it to `earliest` with"
+        " `cute group commit`, or continue with on_gap=skip",
+        stream=missed.stream,
+        gap_start=missed.start,
+        gap_end=missed.end,
+        log_start_offset=stream.oldest_offset,
+        high_watermark=stream.next_offset,
+    )
 
 
 def unknown_group(name: str) -> UnknownGroup:

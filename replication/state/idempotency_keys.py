@@ -10,6 +10,7 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
+from ...storage.batches.kafka import KAFKA_HEADER_SIZE
 from ...storage.filesystem import Buffer
 from ..errors import IdempotencyConflict, Refused
 from .commands import Timestamp
@@ -21,9 +22,12 @@ def body_digest(body: Buffer) -> bytes:
     return xxhash.xxh3_128_digest(body)
 
 
-def kafka_digest(count: int) -> bytes:
-    """Return a Kafka batch's digest: its record count, as a retry may be packed differently."""
-    return count.to_bytes(16, "big")
+def kafka_digest(body: Buffer) -> bytes:
+    """Return the digest of a Kafka batch's encoded records.
+
+    Apply does not compare it, as a retry may be packed differently; see `node/kafka/duplicates.py`.
+    """
+    return body_digest(memoryview(body)[KAFKA_HEADER_SIZE:])
 
 
 class AppendRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec import UNSET, UnsetType
+
 from ...storage.numbers import Number
 from ..errors import InvalidRequest
 from ..model.limits import LIMITS
@@ -64,3 +66,5 @@ class IndexInfo:
     """Entries of a btree index, values in the filters of a bloom index, since the node started."""
     lag: int
     """Records that it does not cover yet."""
+    missing_in: list[str] | UnsetType = UNSET
+    """The partitions of a topic that lack the index, and are scanned; absent if none does."""

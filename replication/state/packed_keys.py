@@ -16,7 +16,7 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from functools import cache
-from typing import ClassVar, Final, Generic, Protocol, TypeVar
+from typing import ClassVar, Final, Protocol
 
 import msgspec
 
@@ -45,9 +45,6 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 class Timed(Protocol):
     @property
     def log_time(self) -> int: ...
-
-
-Result = TypeVar("Result", bound=Timed)
 
 
 class EncodedRows(msgspec.Struct, frozen=True, gc=False):
@@ -79,7 +76,7 @@ class SizeTotal(msgspec.Struct, gc=False):
     size_bytes: int = 0
 
 
-class PackedKeys(Generic[Result]):
+class PackedKeys[Result: Timed]:
     """Keys and their results in the order of log time. A row's *rank* counts from the oldest, 0.
 
     A subclass sets `decoder`, and decides when rows are dropped.
@@ -280,11 +277,12 @@ class PackedKeys(Generic[Result]):
 
     def dump(self) -> list[tuple[str, Result]]:
         """Decode all rows; this takes about a second for a million."""
-        return [
-            self.decoder.decode(row)
-            for pieces in self.encoded().arrays(BLOCK_ROWS)
-            for row in _split(b"".join(pieces))
-        ]
+        return list(self.decode(self.encoded()))
+
+    def decode(self, rows: EncodedRows) -> Iterator[tuple[str, Result]]:
+        """Yield the rows of a copy that `encoded` has returned."""
+        for pieces in rows.arrays(BLOCK_ROWS):
+            yield from map(self.decoder.decode, _split(b"".join(pieces)))
 
     def encoded(self) -> EncodedRows:
         """Return the rows for a checkpoint, without copying their bytes."""
@@ -298,7 +296,7 @@ def _array_header(count: int) -> bytes:
     return _encode([None] * count)[:-count]  # each None takes one byte
 
 
-def _block_of(rows: list[tuple[str, Result]]) -> bytes:
+def _block_of[Result: Timed](rows: list[tuple[str, Result]]) -> bytes:
     return _encode(rows)[len(_array_header(len(rows))) :]
 
 

@@ -23,6 +23,15 @@ class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """End of the lease on the clock of the `GroupTable`, ms."""
 
 
+class MissedTombstones(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A range that a group had not read when compaction removed tombstones from it."""
+
+    stream: str
+    start: int
+    end: int
+    """`start` and `end` are offsets; for a position in the global order, Raft indexes."""
+
+
 class Position(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A group's offset and lease in one stream. Immutable, so that a snapshot may share it."""
 
@@ -34,6 +43,12 @@ class Position(msgspec.Struct, frozen=True, array_like=True, gc=False):
     leader_epoch: int | None = None
     negative_offset: int | None = None
     """A negative offset committed by a Kafka client; other clients see no offset."""
+    started_at: int | None = None
+    """Time on the `GroupTable`'s clock at which the group began to read here, or was last rewound.
+
+    None if it is unknown, as below feature level 10.
+    """
+    missed: MissedTombstones | None = None
 
 
 Row: TypeAlias = tuple[str, str, Position]

@@ -56,6 +56,7 @@ def release_in_steps(machine: StateMachine) -> Iterator[None]:
     streams = machine.with_staging_streams()
     tables = (
         machine.open_transactions,
+        machine.restores,
         machine.groups.position_table,
         machine.groups.jobs,
         machine.producers,

@@ -34,7 +34,7 @@ def due_trims(
             continue
         before = retention_start(stream, now_ms, by_age=by_age)
         if before > stream.log_start_offset:
-            yield TrimStream(stream.name, before, now_ms, stream.id)
+            yield TrimStream(stream.name, before, now_ms, stream.id, trimmed_until=0)
 
 
 def retention_start(stream: Stream, now_ms: int, *, by_age: bool = True) -> int:

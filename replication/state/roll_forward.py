@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from msgspec.structs import replace
+
 from ...storage.batches.batch import NO_PRODUCER, Batch
 from ...storage.batches.codec import CODEC_KAFKA
 from .. import levels
 from ..model.epochs import Epochs
 from ..model.partitions import base_stream_name, partitions_of
-from .commands import AddPartitions, AppendBatch, Command, CreateStream, encode_commands
+from .commands import AddPartitions, AppendBatch, CreateStream, encode_commands
 from .idempotency_keys import AppendRecord, body_digest, kafka_digest
 from .machine import StateMachine
 from .sections import KeyRows
@@ -46,6 +48,8 @@ class RollForward:
         self._new_key_count = 0
         self._last = (machine.applied_index, machine.applied_term)
         self._rechained: set[int] = set()
+        self._created: list[str] = []
+        """Names of the topics that were created or got partitions."""
 
     def append(self, stream_id: int, batch: Batch, *, is_linked: bool) -> None:
         """Append the batch if it continues its stream, so that no gap arises.
@@ -102,7 +106,21 @@ class RollForward:
     def finish(self) -> None:
         """Remember the appended batches' keys, and make the newest entry the last applied one."""
         self._remember_keys()
+        self._copy_additions()
         self._machine.applied_index, self._machine.applied_term = self._last
+
+    def _copy_additions(self) -> None:
+        """Take from `later` which appends precede new partitions; the order here does not tell."""
+        machine = self._machine
+        if machine.feature_level < levels.ADDED_PARTITIONS:
+            return
+        for topic in self._created:
+            if (addition := self._later.additions.get(topic)) is not None:
+                ends = {
+                    name: min(end, machine.streams[name].next_offset)
+                    for name, end in addition.ends.items()
+                }
+                machine.additions[topic] = replace(addition, ends=ends)
 
     def incomplete_streams(self, ends: Mapping[int, int]) -> set[str]:
         """Return the streams that `later` lacks, or that end before their offset in `ends`.
@@ -124,14 +142,15 @@ class RollForward:
         machine, whole, later = self._machine, base_stream_name(name), self._later.streams
         names = partitions_of(later, whole)
         new = [each for each in names if each not in machine.streams]
-        command: Command
         if whole in new:
             command = CreateStream(whole, later[whole].config, batch.timestamp, len(names))
+            machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
         elif name in new and machine.streams[whole].id == later[whole].id:
-            command = AddPartitions(whole, len(names), batch.timestamp)
+            # Without apply's checks: the old partitions already have their later records.
+            machine.extend_topic(AddPartitions(whole, len(names), batch.timestamp), batch.term)
         else:
             return
-        machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
+        self._created.append(whole)
         if machine.feature_level >= levels.STREAM_EPOCHS:
             for each in new:  # Kafka's consumers know the records by these epochs
                 machine.streams[each].epochs = Epochs(later[each].epochs.forks)
@@ -150,6 +169,6 @@ def _append_command(batch: Batch, stream: str, key: str | None) -> AppendBatch:
         None,
         None if batch.producer_id == NO_PRODUCER else stamp,
         key,
-        kafka_digest(batch.count) if batch.codec == CODEC_KAFKA else body_digest(batch.unpacked()),
+        kafka_digest(batch.body) if batch.codec == CODEC_KAFKA else body_digest(batch.unpacked()),
         batch.codec,
     )

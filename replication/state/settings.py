@@ -8,15 +8,24 @@ compacted or deleted, and neither that flag nor the related settings can be chan
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
+from ...common.partitioners import PARTITIONERS, Partitioner
 from ...storage.batches.batch import BODY_BYTES_MAX
-from .. import levels
+from ..levels import SMALL_COMPACTIONS
+from ..model.partitions import COPY_RECIPE
 from ..model.types import StreamConfig
 
 IMMUTABLE: Final = "immutable"
 POLICY: Final = "cleanup.policy"
 DELETE_IDLE: Final = "delete.idle.ms"
+PARTITIONER: Final = "partitioner"
+NO_PARTITIONER: Final = "unset"
+CHECKED_KEYS: Final = "partitioner.checked"
+"""Not a setting, but stored with them: the partitioner and the number of partitions for which a
+leader has found all keys of a compacted topic in place. It is dropped when compaction is turned
+off, and clients never see it.
+"""
 RETENTION: Final = ("retention.ms", "retention.bytes", "retention.records")
 KEPT: Final = (
     IMMUTABLE,
@@ -31,30 +40,44 @@ KEPT: Final = (
 APPEND_BYTES: Final = 4 << 20
 """Size limit of an append's or a transaction's body, until a stream allows larger records."""
 _FRAMING_BYTES: Final = 64 << 10
+SEGMENT_MS: Final = "segment.ms"
+COMPACTED_SEGMENT_MS: Final = 7 * 24 * 3600 * 1000
+"""Default of `segment.ms` in a compacted stream, from feature level 10 on."""
 
 
-class LaterSetting(NamedTuple):
-    """A stream setting that nodes below the feature level `level` do not know."""
-
-    level: int
-    default: int | str | bool
-
-
-LATER_SETTINGS: Final[Mapping[str, LaterSetting]] = {
-    DELETE_IDLE: LaterSetting(levels.IDLE_DELETION, default=-1),
+LATER_SETTINGS: Final[Mapping[str, int | str | bool]] = {
+    DELETE_IDLE: -1,
+    PARTITIONER: NO_PARTITIONER,
 }
-"""Every new setting belongs here. A stream is created and described without their defaults, so its
-settings remain valid for an older node.
+"""The settings that the first release lacked, with their defaults. Every new one belongs here.
+
+A stream is created and described without these defaults. Apply compares the settings of a repeated
+creation with the stored ones, which may be older than the setting.
 """
 
 
 def without_later_defaults(config: StreamConfig) -> dict[str, int | str | bool]:
     """Return `config` without the `LATER_SETTINGS` that have their default value."""
     kept = dict(config)
-    for name, setting in LATER_SETTINGS.items():
-        if kept.get(name) == setting.default:
+    for name, default in LATER_SETTINGS.items():
+        if kept.get(name) == default:
             del kept[name]
     return kept
+
+
+def partitioner_of(config: StreamConfig) -> Partitioner | None:
+    """Return the setting `partitioner`; None if it is unset."""
+    value = config.get(PARTITIONER)
+    return next((name for name in PARTITIONERS if name == value), None)
+
+
+def checked_keys(partitioner: Partitioner | None, partitions: int) -> dict[str, str]:
+    """Return the entry that records a successful check of a compacted topic's keys."""
+    return {CHECKED_KEYS: f"{partitioner}/{partitions}"}
+
+
+def has_checked_keys(config: StreamConfig, partitions: int) -> bool:
+    return checked_keys(partitioner_of(config), partitions).items() <= config.items()
 
 
 def has_compact_policy(config: StreamConfig) -> bool:
@@ -63,6 +86,29 @@ def has_compact_policy(config: StreamConfig) -> bool:
 
 def has_delete_policy(config: StreamConfig) -> bool:
     return "delete" in _policies(config)
+
+
+def compacted_segment_ms(config: StreamConfig) -> int:
+    """Return a compacted stream's `segment.ms`; if that is -1, the default or a shorter retention.
+
+    The default is not stored, so that it follows changes of the other settings.
+    """
+    own, retention_ms = config.get(SEGMENT_MS), config.get("retention.ms")
+    if isinstance(own, int) and own >= 0:
+        return own
+    if has_delete_policy(config) and isinstance(retention_ms, int) and retention_ms >= 0:
+        return min(retention_ms, COMPACTED_SEGMENT_MS)
+    return COMPACTED_SEGMENT_MS
+
+
+def with_segment_default(
+    config: StreamConfig, feature_level: int = SMALL_COMPACTIONS
+) -> StreamConfig:
+    """Return `config` with `COMPACTED_SEGMENT_MS` in place of -1, if that default applies."""
+    applies = feature_level >= SMALL_COMPACTIONS and has_compact_policy(config)
+    if applies and compacted_segment_ms(config) == COMPACTED_SEGMENT_MS:
+        return {**config, SEGMENT_MS: COMPACTED_SEGMENT_MS}
+    return config
 
 
 def is_immutable(config: StreamConfig) -> bool:
@@ -102,6 +148,15 @@ def conflicting_setting(config: StreamConfig) -> tuple[str, str] | None:
         if isinstance(value, int) and value >= 0:
             return name, "an immutable stream cannot have a retention limit"
     return None
+
+
+def why_not_more_partitions(name: str) -> str:
+    """Return the reason why a compacted stream with records gets no partitions, with a way out."""
+    return (
+        f"stream {name} has records, so it cannot be compacted and get more partitions: keys would"
+        " move, and their old values would outlast updates and tombstones. Copy it instead, with"
+        f" its settings and in commit order: see {COPY_RECIPE}"
+    )
 
 
 def dirty_ratio(config: Mapping[str, int | str | bool]) -> float:

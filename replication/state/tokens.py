@@ -38,7 +38,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     bytes_per_s: Number | None
     requests_per_s: Number | None
     lifetime_ms: Number | None = None
-    """Time for which the token was created. Older builds drop it, so apply must not read it."""
+    """Time for which the token was created. Old checkpoints lack it, so apply must not read it."""
 
 
 class ExpiredToken(msgspec.Struct, frozen=True, array_like=True):

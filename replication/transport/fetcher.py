@@ -42,7 +42,7 @@ class Pause:
 
 
 DiskJob: TypeAlias = Callable[[], Any]
-Steps: TypeAlias = Generator[PendingRequest | Pause | DiskJob, Any, None]
+Steps: TypeAlias = Generator[PendingRequest | Pause | DiskJob, Any]
 
 
 class GiveUp(Exception):
@@ -136,7 +136,7 @@ class Fetcher:
         while (steps := self._steps) is not None:
             try:
                 step = steps.send(result)
-            except (StopIteration, GiveUp):
+            except StopIteration, GiveUp:
                 self.give_up()
                 return
             if isinstance(step, Pause):

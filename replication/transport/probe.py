@@ -59,7 +59,7 @@ async def _probe_at(node: str, address: Address, cluster_id: str) -> ProbeResult
             with closing(writer):
                 writer.write(b"".join(encode_frame(hello)))
                 state = await _read_response(reader)
-    except (OSError, BadFrame):
+    except OSError, BadFrame:
         return ProbeResult.ABSENT
     if state is None:
         return ProbeResult.UNKNOWN if await _may_speak_tls(address) else ProbeResult.ABSENT
@@ -90,7 +90,7 @@ async def _read_response(reader: asyncio.StreamReader) -> ProbeResult | None:
     try:
         size, digest = FRAME_HEAD.unpack(await reader.readexactly(FRAME_HEAD.size))
         body = await reader.readexactly(min(size, REFUSAL_BYTES_MAX))
-    except (ConnectionError, asyncio.IncompleteReadError):
+    except ConnectionError, asyncio.IncompleteReadError:
         return None
     refusal = decode_message(memoryview(body), digest)
     if not isinstance(refusal, Refusal) or not refusal.is_stranger:

@@ -75,7 +75,7 @@ def decode_singles(data: bytes | memoryview) -> list[StoredRecord]:
         body = data[position + BATCH_HEADER_SIZE : position + size]
         try:
             ((key, value, headers, own_time),) = decode_rows(body)
-        except (CorruptBatch, ValueError):
+        except CorruptBatch, ValueError:
             break
         if own_time is not None:
             timestamp = own_time

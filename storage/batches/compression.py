@@ -9,7 +9,6 @@ The libraries are imported on first use.
 
 from __future__ import annotations
 
-import sys
 import zlib
 from functools import cache
 from typing import Any, Final
@@ -105,10 +104,8 @@ def _checked_output(plain: bytes, decompressor: Any, bytes_max: int) -> bytes:
 
 @cache
 def zstd() -> Any:
-    if sys.version_info >= (3, 14):
-        from compression import zstd as library
-    else:
-        from backports import zstd as library
+    from compression import zstd as library
+
     return library
 
 

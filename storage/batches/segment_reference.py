@@ -3,6 +3,10 @@
 It has no records, a `span` of as many offsets as that segment has, and codec 9. Its body is two
 little-endian u64: the staging stream's id, and the segment's base offset there. A reference is
 alone in its own segment, so that the staged batches can replace it like a compacted segment.
+
+The staged batches share the reference's position in the global order, unless it is *numbered*. Its
+body then has a third u64, which is added to each staged batch's own number. A restored topic has
+such references, because its partitions' batches alternate.
 """
 
 from __future__ import annotations
@@ -12,31 +16,43 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from ..errors import CorruptBatch
-from .batch import Batch, build_batch
+from .batch import BATCH_HEADER_SIZE, Batch, build_batch
 from .codec import CODEC_REFERENCE
 
 _BODY: Final = struct.Struct("<QQ")
+_NUMBERED_BODY: Final = struct.Struct("<QQQ")
 
 
-def reference_body(staging_id: int, start: int) -> bytes:
-    return _BODY.pack(staging_id, start)
+def reference_body(staging_id: int, start: int, first_number: int | None = None) -> bytes:
+    if first_number is None:
+        return _BODY.pack(staging_id, start)
+    return _NUMBERED_BODY.pack(staging_id, start, first_number)
 
 
 def is_reference(batch: Batch) -> bool:
     return batch.codec == CODEC_REFERENCE and not batch.count
 
 
+def is_numbered_reference(batch: Batch) -> bool:
+    return is_reference(batch) and batch.size == BATCH_HEADER_SIZE + _NUMBERED_BODY.size
+
+
 def source_of(reference: Batch) -> tuple[int, int]:
     """Return the id of the reference's staging stream, and the offset of its first record there."""
-    staging_id, start = _BODY.unpack(reference.body)
+    staging_id, start = _BODY.unpack_from(reference.body)
     return staging_id, start
 
 
 def rebase_batch(reference: Batch, batch: Batch, chain: bytes) -> Batch:
     """Return a staged batch with the offsets, timestamp, term and Raft index of `reference`."""
+    number = reference.number
+    if is_numbered_reference(reference):
+        *_, first_number = _NUMBERED_BODY.unpack(reference.body)
+        number = first_number + batch.number
     return build_batch(
         batch.body,
         count=batch.count,
+        span=batch.span,
         base_offset=reference.base_offset + batch.base_offset - source_of(reference)[1],
         timestamp=reference.timestamp,
         max_timestamp=max(reference.timestamp, batch.max_timestamp),
@@ -44,7 +60,7 @@ def rebase_batch(reference: Batch, batch: Batch, chain: bytes) -> Batch:
         index=reference.index,
         chain=chain,
         codec=batch.codec,
-        number=reference.number,
+        number=number,
     )
 
 

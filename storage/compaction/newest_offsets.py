@@ -19,6 +19,8 @@ class NewestOffsets:
     def __init__(self, start_offset: int, keys_max: int) -> None:
         self.stopped_at: int | None = None
         """The offset at which the scan stopped because it found over `keys_max` keys, or None."""
+        self.last_tombstone: tuple[int, int] | None = None
+        """Offset and Raft index of the last tombstone that `bitmap` has removed as expired."""
         self._start_offset = start_offset
         self._keys_max = keys_max
         self._offsets: dict[bytes, int] = {}
@@ -53,14 +55,24 @@ class NewestOffsets:
         find = self._offsets.get
         offsets, rows = batch.rows()
         kept = bytearray(b"\1" * len(rows))
+        expired = None
         for number, (offset, row) in enumerate(zip(offsets, rows, strict=True)):
             key = row[0]
             if key is None:
                 continue
             newest = find(key if len(key) <= KEY_BYTES_MAX else key_digest(key), -1)
-            if newest > offset or (row[1] is None and offset < tombstones_below):
+            if newest > offset:
                 kept[number] = 0
+            elif row[1] is None and offset < tombstones_below:
+                kept[number], expired = 0, offset
+        if expired is not None:
+            self.last_tombstone = expired, index_at(batch, expired)
         return bytes(kept)
+
+
+def index_at(batch: Batch, offset: int) -> int:
+    """Return the Raft index of the entry that appended the batch's record at `offset`."""
+    return next(index for end, index, _ in batch.places() if offset < end)
 
 
 def key_digest(key: bytes) -> bytes:

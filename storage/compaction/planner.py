@@ -50,6 +50,8 @@ class PlannedMerge(NamedTuple):
 
     segments: list[SealedSegment]
     bitmap: bytes
+    last_tombstone: tuple[int, int] | None = None
+    """Offset and Raft index of the last expired tombstone that the pass has found so far."""
 
     @property
     def run(self) -> Run:
@@ -252,4 +254,4 @@ class Planner:
         if not merges and not any(each.loses_records for each in together):
             return None
         bitmap = join_bitmaps([each.bitmap for each in together])
-        return PlannedMerge([each.segment for each in together], bitmap)
+        return PlannedMerge([each.segment for each in together], bitmap, self._keys.last_tombstone)

@@ -22,7 +22,7 @@ from ..indexes.sorted_runs import RUNS_MAX, SortedRuns, split_entries
 from ..indexes.value_tree import BadIndex, NoRoom
 from ..segments.names import SegmentName
 from ..segments.sealed import SealedSegment, VerifyCursor
-from .newest_offsets import DIGEST_BYTES, KEY_BYTES_MAX, key_digest
+from .newest_offsets import DIGEST_BYTES, KEY_BYTES_MAX, index_at, key_digest
 from .source import CompactableLog
 
 PART_ENTRIES: Final = 8_000
@@ -97,6 +97,8 @@ class SortedKeys:
         """True once the result is known, and the files are gone."""
         self.file_bytes = 0
         """Size of the entries that were written to the files, plus that of the merged ones."""
+        self.last_tombstone: tuple[int, int] | None = None
+        """Offset and Raft index of the last expired tombstone."""
         self._log = log
         self._runs = plan.runs
         self._tombstones_below = tombstones_below
@@ -154,7 +156,7 @@ class SortedKeys:
         self._steps.close()
         self._runs.remove()
 
-    def _sort(self, segments: Sequence[SealedSegment]) -> Generator[int, None, None]:
+    def _sort(self, segments: Sequence[SealedSegment]) -> Generator[int]:
         """Yield after each step, with the bytes that it read from segments."""
         for segment in segments:
             yield from self._read_segment(segment)
@@ -189,15 +191,19 @@ class SortedKeys:
         self._removed += bytes(self._record_count // 8 + 1 - len(self._removed))
         offsets, rows = batch.rows()
         entries, tombstones_below = self._unsorted, self._tombstones_below
+        expired = None
         for number, row in enumerate(rows, first_number):
             key = row[0]
             if key is None:
                 continue
             if row[1] is None and offsets[number - first_number] < tombstones_below:
                 self._remove(number)
+                expired = offsets[number - first_number]
             if len(key) > KEY_BYTES_MAX:
                 key = key_digest(key)
             entries.append(b"%c%b%b" % (len(key), key, number.to_bytes(_NUMBER_BYTES, "big")))
+        if expired is not None:
+            self.last_tombstone = expired, index_at(batch, expired)
         while len(entries) >= PART_ENTRIES:
             self._pieces.append(sorted(entries[-PART_ENTRIES:]))
             del entries[-PART_ENTRIES:]

@@ -14,15 +14,13 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from ..filesystem import OS_FILES, Buffer, File, FileSystemWrapper, SupportsWriteback
 from ..platforms import allocate
 from . import checkpoint
 from .data_folder import BALLAST_NAME
 from .spare_inodes import SpareInodes
-
-T = TypeVar("T")
 
 STEP_BYTES: Final = 256 * 1024
 BYTES_MIN: Final = 2 * 1024 * 1024
@@ -118,7 +116,7 @@ class BallastFiles(FileSystemWrapper):
             raise error
         os.truncate(self._path, left)
 
-    def _create_entry(self, call: Callable[[], T]) -> T:
+    def _create_entry[T](self, call: Callable[[], T]) -> T:
         """Run a call that creates a directory entry; on a full disk, make room and retry."""
         try:
             return call()
@@ -130,7 +128,7 @@ class BallastFiles(FileSystemWrapper):
         finally:
             self.has_new_names = True
 
-    def _retry_entry(self, call: Callable[[], T]) -> T:
+    def _retry_entry[T](self, call: Callable[[], T]) -> T:
         """Repeat the creation of an entry, and give up ballast or spare inodes until it succeeds.
 
         One step of the ballast is enough for a name, so a further failure is for lack of an inode.

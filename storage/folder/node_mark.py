@@ -19,6 +19,7 @@ from ..numbers import Number
 FORMAT = 1
 MARK_BYTES_MAX = 4096
 OVERRULED_MAX = 16
+RENEWAL_SEPARATOR = "+"
 
 _Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=64)]
 
@@ -58,6 +59,13 @@ class NodeMark(msgspec.Struct, frozen=True, kw_only=True):
     """The record that this node's cluster was replaced, once the node has learned of it."""
     overruled: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """Ids of the clusters that may not fence this node, by an operator's decision."""
+    rollback: str | msgspec.UnsetType = msgspec.UNSET
+    """The evidence that the disk was rolled back, until the node has rejoined."""
+
+
+def first_disk_id(disk_id: str) -> str:
+    """Return the disk id under which a folder's data was begun; a rollback adds a suffix to it."""
+    return disk_id.partition(RENEWAL_SEPARATOR)[0]
 
 
 def encode_mark(mark: NodeMark) -> bytes:

@@ -18,11 +18,14 @@ from ..folder.data_folder import (
     FORMAT_NAME,
     FORMAT_TEXT,
     LOCK_NAME,
+    LOG_END_NAME,
     NODE_NAME,
     check_format,
     read_small,
 )
 from ..folder.node_mark import FORMAT, NodeMark, decode_mark
+from ..mark_file import MarkFile
+from ..wal.end_mark import EndMark, LogEnd
 from .findings import Finding
 from .read_only import READ_ONLY_FILES
 
@@ -74,6 +77,13 @@ class StoppedFolder:
         """Return the length of a file; 0 if it is not there."""
         return file_size(self.files, path) if self.files.exists(path) else 0
 
+    def known_log_end(self) -> LogEnd | None:
+        """Return the write-ahead log's end mark; None if the folder's disk id is unknown."""
+        if self.mark is None:
+            return None
+        file = MarkFile(self.files, f"{self.path}/{LOG_END_NAME}")
+        return EndMark(file, self.mark.disk_id).read()
+
     def _read_marks(self) -> Iterator[Finding]:
         files, path = self.files, self.path
         mark_path = f"{path}/{NODE_NAME}"
@@ -93,6 +103,11 @@ class StoppedFolder:
             yield Finding(f"{path}/{FORMAT_NAME}", 0, "invalid format file")
         if self.mark.is_moving:
             reason = "damaged data is being set aside: the next start will finish this"
+            yield Finding(mark_path, 0, reason, is_damage=False)
+        if self.mark.rollback:
+            reason = (
+                f"the disk was rolled back, and its node has not rejoined: {self.mark.rollback}"
+            )
             yield Finding(mark_path, 0, reason, is_damage=False)
         for name in files.listdir(path):
             if name.endswith(ASIDE_SUFFIX):

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from ..errors import Damaged
 from ..filesystem import FileSystem
+from ..wal.end_mark import LogEnd
 from ..wal.frame import Entry, FrameKind, WalFrame, WalFrameReader, frame_size
 from ..wal.image import Image
 from ..wal.locations import Locations
@@ -36,11 +37,13 @@ class WalScan:
     scan leaves a damaged segment at the damage, and begins a new image with the next one.
     """
 
-    def __init__(self, files: FileSystem, folder: str) -> None:
+    def __init__(self, files: FileSystem, folder: str, known_end: LogEnd | None = None) -> None:
+        """Prepare the scan; a log that ends before `known_end` is reported as damaged."""
         self.image: Image | None = None
         self._oldest = 0
         self._files = files
         self._folder = folder
+        self._known_end = known_end or LogEnd()
 
     def run(self) -> Iterator[LocatedFrame | Finding]:
         """Yield every frame and every finding, in file order. Raises OSError."""
@@ -96,7 +99,12 @@ class WalScan:
                 yield Finding.from_error(error, error.path, index=due)
                 self.image = None
                 return
-            if torn_bytes and is_newest:
+            end = LogEnd(segment.header.sequence, position)
+            if is_newest and (loss := self._known_end.describe_loss(end)) is not None:
+                yield Finding(
+                    segment.path, position, f"the log has lost its end: {loss}", index=due
+                )
+            elif torn_bytes and is_newest:
                 reason = f"torn end: the next start truncates {torn_bytes} bytes"
                 reason += " that were never acknowledged, or are left from the file's earlier use"
                 yield Finding(segment.path, position, reason, is_damage=False, index=due)

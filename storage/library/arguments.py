@@ -32,7 +32,7 @@ def encode_checked(records: Iterable[Record | bytes | str]) -> tuple[bytes, list
     try:
         body = encode_records(given)
         rows = decode_rows(body)
-    except (CorruptBatch, AttributeError, TypeError, ValueError, OverflowError, BufferError):
+    except CorruptBatch, AttributeError, TypeError, ValueError, OverflowError, BufferError:
         body = encode_records([_convert(record, number) for number, record in enumerate(given)])
         rows = decode_rows(body)
     if len(body) > BODY_BYTES_MAX:
@@ -114,7 +114,7 @@ def to_offset(offset: Any, name: str) -> int:
     """Return a number such as `end / 2` as an int, rounded down. Raises TypeError."""
     try:
         rounded: int = math.floor(offset)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise TypeError(f"{name}: expected an offset as an int, got {offset!r}") from None
     return rounded
 

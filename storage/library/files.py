@@ -10,7 +10,7 @@ import os
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, TypeAlias, cast
 
 from ..errors import IndexWriteDeclined
 from ..filesystem import (
@@ -24,7 +24,6 @@ from ..filesystem import (
 )
 from ..segments.names import INDEX_SUFFIX, TIME_INDEX_SUFFIX
 
-T = TypeVar("T")
 Permit: TypeAlias = Callable[[Callable[[], Any]], Any]
 """A function that runs a change to an index file, or raises IndexWriteDeclined."""
 
@@ -92,7 +91,7 @@ class LogFiles(FileSystemWrapper):
             return OsFile(os.open(self.resolve(path), os.O_RDONLY))
         return self._files.open(self.resolve(path), create=create)
 
-    def _index_write(self, change: Callable[[], T]) -> T:
+    def _index_write[T](self, change: Callable[[], T]) -> T:
         permit = self._permit()
         if permit is None:
             raise IndexWriteDeclined

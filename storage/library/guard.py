@@ -14,7 +14,6 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import closing
-from typing import TypeVar
 
 from ..errors import FolderLocked, IndexWriteDeclined, LogMisuse, LogOutdated
 from ..filesystem import FileSystem
@@ -22,8 +21,6 @@ from ..log.segment_list import SegmentList
 from .files import LogFiles
 from .locks import lock_for
 from .view import FolderView
-
-T = TypeVar("T")
 
 WAIT_S = 30.0
 """The longest wait for another object's call to end."""
@@ -53,7 +50,7 @@ class Guard:
         self._saves_indexes = False
         _guards.add(self)
 
-    def locked(self, action: Callable[[], T], acquire: Callable[[], None] | None = None) -> T:
+    def locked[T](self, action: Callable[[], T], acquire: Callable[[], None] | None = None) -> T:
         """Call `action` with the write lock. Raises FolderLocked, LogMisuse, LogOutdated.
 
         `acquire` takes the lock or raises; the default waits for it.
@@ -101,7 +98,7 @@ class Guard:
         finally:
             self._lock.release()
 
-    def change(self, action: Callable[[], T]) -> T:
+    def change[T](self, action: Callable[[], T]) -> T:
         """Call `action`, which may change any file, and update the view. Needs the write lock."""
         try:
             self.is_changing = True
@@ -122,7 +119,7 @@ class Guard:
         except FileNotFoundError:
             return False
 
-    def saving_indexes(self, action: Callable[[], T]) -> T:
+    def saving_indexes[T](self, action: Callable[[], T]) -> T:
         """Call `action`, in which a writer may save indexes. Needs the lock and a current view."""
         try:
             self._saves_indexes = self.is_writer
@@ -161,7 +158,7 @@ class Guard:
         self.is_writer = False
         self._lock.close()
 
-    def _index_write(self, change: Callable[[], T]) -> T:
+    def _index_write[T](self, change: Callable[[], T]) -> T:
         """Run a change to an index file if this is the current writer. Never waits."""
         if self.is_changing or self._saves_indexes:
             return change()

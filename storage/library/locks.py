@@ -222,7 +222,7 @@ class _WholeFileLock(_KernelLock):
             return False
         try:
             take_lock(f"{self._folder}/{newest}", os.O_RDWR, is_shared=False).close()
-        except (FolderLocked, PermissionError):
+        except FolderLocked, PermissionError:
             return True
         return False
 

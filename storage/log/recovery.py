@@ -69,7 +69,7 @@ def _end_offset(files: FileSystem, folder: str, name: SegmentName, interval: int
         try:
             entries = read_entries(files, hints) if files.exists(hints) else []
             return _scan_end_offset(store, name, entries[-1] if entries else START, interval)
-        except (ValueError, CorruptBatch):
+        except ValueError, CorruptBatch:
             return _scan_end_offset(store, name, START, interval)
     except CorruptBatch as error:
         raise Damaged(path, error.position, error.reason) from error

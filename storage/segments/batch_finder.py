@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TypeVar
 
 from ..batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, EXTENT, Batch, parse_batch
 from ..errors import CorruptBatch, DamagedBatch
@@ -19,8 +18,6 @@ from .store import Store
 from .walk import Walk
 
 _logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class BatchFinder:
@@ -36,7 +33,7 @@ class BatchFinder:
         self._base_offset = base_offset
         self._interval_bytes = interval
 
-    def from_offset(self, offset: int, step: Callable[[IndexEntry], T]) -> T:
+    def from_offset[T](self, offset: int, step: Callable[[IndexEntry], T]) -> T:
         """Call `step` with the last index entry at or before `offset`, and return its result.
 
         If the entry proves wrong, the index is corrected and `step` is retried.
@@ -45,7 +42,7 @@ class BatchFinder:
         """
         return self._with_index_hint(lambda: self._index.find(offset - self._base_offset), step)
 
-    def from_position(self, position: int, step: Callable[[IndexEntry], T]) -> T:
+    def from_position[T](self, position: int, step: Callable[[IndexEntry], T]) -> T:
         """Call `step` with the last index entry at or before byte `position`; see `from_offset`."""
         return self._with_index_hint(lambda: self._index.find_position(position), step)
 
@@ -155,7 +152,7 @@ class BatchFinder:
             reason = "missing or empty" if not found else "does not match the segment"
             self._replace_index(walk, self._index.invalid_reason or reason)
 
-    def _with_index_hint(
+    def _with_index_hint[T](
         self, find: Callable[[], IndexEntry], step: Callable[[IndexEntry], T]
     ) -> T:
         while True:

@@ -223,7 +223,7 @@ def why_invalid(entries: list[int]) -> str | None:
 
 
 def _ascends(numbers: list[int]) -> bool:
-    return all(map(lt, numbers, islice(numbers, 1, None)))
+    return all(map(lt, numbers, islice(numbers, 1, None), strict=False))
 
 
 def read_entries(files: FileSystem, path: str) -> list[IndexEntry]:

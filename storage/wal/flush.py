@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from time import perf_counter
 from typing import NamedTuple
 
+from .end_mark import EndMark
 from .frame import FrameKind, Location, WalFrameEncoder, encode_vote
 from .image import Change, Entries, HardState, Image, Reset, Truncate
 from .segment import SegmentHeader, WalWriter
@@ -27,6 +28,7 @@ class Flush:
     _writer: WalWriter
     _changes: list[Change]
     _header: SegmentHeader | None
+    _end_mark: EndMark | None
     write_s: float = 0.0
     """The duration of the write and its fdatasync in seconds, excluding any segment roll."""
     position: int = 0
@@ -54,6 +56,8 @@ class Flush:
         except BaseException as error:
             writer.failure = error
             raise
+        if self._end_mark is not None:
+            self._end_mark.write(writer.sequence, writer.position)
         self._done = True
 
     def apply_to(self, image: Image) -> None:

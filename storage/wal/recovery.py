@@ -3,6 +3,7 @@
 - The newest segment may end in a torn write: what a crash left of the last flush. That is
   truncated. Damage raises `Damaged`, and nothing is truncated. `replay.py` tells one from the
   other.
+- A log that ends before its end mark raises `LogTooShort`, and nothing is truncated either.
 - Reading begins in the newest segment whose predecessors hold only entries that the checkpoint
   covers; older files are not touched until their entries are read.
 """
@@ -13,7 +14,9 @@ import logging
 from contextlib import closing
 from itertools import pairwise
 
+from ..errors import LogTooShort
 from ..filesystem import FileSystem, rewrite_file
+from .end_mark import LogEnd
 from .entry_cache import EntryCache
 from .frame import Entry, FrameKind
 from .image import Image
@@ -34,12 +37,14 @@ class Recovery:
         locations: Locations,
         cache: EntryCache,
         cache_bytes_max: int,
+        known_end: LogEnd | None,
     ) -> None:
         self._files = files
         self._folder = folder
         self._locations = locations
         self._cache = cache
         self._cache_bytes_max = cache_bytes_max
+        self._known_end = known_end or LogEnd()
 
     def run(self, after: int) -> tuple[Image, WalWriter] | None:
         """Return the image of the files and a writer for the newest; None if there is no file.
@@ -49,6 +54,7 @@ class Recovery:
         remove_temporary_files(self._files, self._folder)
         leftovers, sequences = _split_at_gap(list_segments(self._files, self._folder))
         if not sequences:
+            self._check_end(LogEnd())
             return None
         segments = self._segments_to_read(sequences, after)
         image = Image(segments[0].header, self._locations)
@@ -82,6 +88,7 @@ class Recovery:
         try:
             replay = Replay(file, segment, image, None)
             torn_bytes, position = self._replay_segment(replay), image.position
+            self._check_end(LogEnd(segment.header.sequence, position))
             if torn_bytes:
                 file.truncate(position)
                 facts = {"path": segment.path, "position": position, "cut_bytes": torn_bytes}
@@ -96,6 +103,10 @@ class Recovery:
             raise
         sequence = segment.header.sequence
         return WalWriter(self._files, self._folder, file, sequence, segment.seed, position)
+
+    def _check_end(self, found: LogEnd) -> None:
+        if (loss := self._known_end.describe_loss(found)) is not None:
+            raise LogTooShort(loss)
 
     def _replay_segment(self, replay: Replay) -> int:
         """Replay a segment into the entry cache; return the size of its torn tail in bytes."""

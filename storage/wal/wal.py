@@ -24,6 +24,7 @@ from functools import partial
 from ..errors import Damaged, Poisoned
 from ..filesystem import OS_FILES, FileSystem
 from .cold_read import ColdRead
+from .end_mark import EndMark, LogEnd
 from .entry_cache import EntryCache
 from .flush import Flush
 from .frame import PAYLOAD_BYTES_MAX, Entry, encode_vote, frame_size
@@ -92,6 +93,7 @@ class Wal:
         """The entries of the newest change, which more entries of `_appending_term` may join."""
         self._appending_term = _NO_TERM
         self._in_flight: Flush | None = None
+        self._end_mark: EndMark | None = None
         self._written_at = 0
         """The position in the newest segment at which the last flush began."""
         self._untouched_index = self.last_index
@@ -107,6 +109,7 @@ class Wal:
         after_term: int = 0,
         segment_bytes_max: int = 64 * MiB,
         cache_bytes_max: int = 4 * MiB,
+        known_end: LogEnd | None = None,
     ) -> Wal:
         """Open or create the log in `folder`, whose entries up to `after` a checkpoint covers.
 
@@ -115,13 +118,14 @@ class Wal:
         continues after `after`. On return everything found is durable. Blocks: reads the segments
         that may hold entry `after + 1` and later ones.
 
-        Raises Damaged if durable bytes are bad, or if entries after `after` are missing; OSError.
+        Raises Damaged if durable bytes are bad, or if entries after `after` are missing;
+        LogTooShort if the log ends before `known_end`; OSError.
         """
         files.make_folder(folder)
         files.sync_folder(posixpath.dirname(folder) or ".")
         locations = Locations()
         cache = EntryCache(after + 1)
-        recovered = Recovery(files, folder, locations, cache, cache_bytes_max).run(after)
+        recovered = Recovery(files, folder, locations, cache, cache_bytes_max, known_end).run(after)
         if recovered is None:
             header = first_header(after, after_term)
             writer = WalWriter.create(files, folder, header)
@@ -165,6 +169,10 @@ class Wal:
         assert flush is not None
         flush.run()
         self.end_flush(flush)
+
+    def record_ends_in(self, mark: EndMark) -> None:
+        """Make each later flush write its end to `mark`, after its fsync."""
+        self._end_mark = mark
 
     @property
     def first_index(self) -> int:
@@ -280,7 +288,13 @@ class Wal:
             header = image.next_header()
         self._is_roll_requested = False
         flush = Flush(
-            self.lsn, self.last_index, self._buffer_bytes, self._writer, self._changes, header
+            self.lsn,
+            self.last_index,
+            self._buffer_bytes,
+            self._writer,
+            self._changes,
+            header,
+            self._end_mark,
         )
         self._changes = []
         self._buffer_bytes = 0

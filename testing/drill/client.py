@@ -16,6 +16,8 @@ from msgspec import UNSET, UnsetType, structs
 
 from ...client import AsyncClient, Page, Receipt, Record, Refused, TxAppend, TxReceipt
 from ...client.api.read_options import ReadOptions
+from ...client.internal import key_route
+from ...client.partitions import stored_name
 from ...client.producer.producer import BatchingProducer
 from ...client.record import Data, build_records
 from ..sim.engine.checks.history import Outcome
@@ -83,9 +85,31 @@ class ObservedClient(AsyncClient):
             for append in begun:
                 _record_refusal(append, idempotency_key)
             raise
-        for append, part in zip(begun, receipt.appends, strict=True):
-            append.acknowledged(part.first_offset, self._seen.now())
+        now, receipts = self._seen.now(), iter(receipt.appends)
+        for part, append in zip(numbered, begun, strict=True):
+            batches = [next(receipts)]
+            while sum(batch.count for batch in batches) < len(append.marks):
+                batches.append(next(receipts))
+            if len(batches) == 1:
+                append.acknowledged(batches[0].first_offset, now)
+            else:
+                await self._record_split(part, append, batches, now)
         return receipt
+
+    async def _record_split(
+        self, part: TxAppend, append: Append, batches: Sequence[Receipt], now: float
+    ) -> None:
+        """Replace the append of a transaction's part by one for each partition that got records."""
+        route = await key_route(self, part.stream)
+        positions = route.split([record.key for record in build_records(part.records)])
+        counts = {name: len(own) for name, own in positions.items()}
+        if counts != {batch.stream: batch.count for batch in batches}:
+            return  # partitions were added meanwhile, so the offsets remain unknown
+        marks = append.marks
+        for number, batch in enumerate(batches):
+            own = append if number == 0 else self._seen.append(batch.stream, replace(append))
+            own.marks = [marks[at] for at in positions[batch.stream]]
+            own.acknowledged(batch.first_offset, now)
 
     def producer(self, stream: str, **options: Any) -> BatchingProducer:
         """Return a producer whose every `send` is checked."""
@@ -115,7 +139,7 @@ class ObservedClient(AsyncClient):
         if options.after is None:  # otherwise it asked for less than its session has seen
             session = None if options.consistency == "linearizable" else self._name
             read = Read(began, self._seen.now(), page.high_watermark, session)
-            self._seen.reads[stream].append(read)
+            self._seen.reads[stored_name(stream)].append(read)
         return page
 
     async def delete_stream(self, name: str, **options: Any) -> None:

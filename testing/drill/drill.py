@@ -16,6 +16,7 @@ from typing import Any, Final
 import aiohttp
 
 from ...client import AsyncClient, CuteError, Forbidden, Unauthenticated, UnknownStream
+from ...client.partitions import stored_name
 from ..cluster import CuteCluster
 from .checks import ByNode, check_history
 from .faults import FAULTS
@@ -226,7 +227,7 @@ class Drill:
                 if self._cluster is not None:
                     await asyncio.to_thread(self._cluster.heal)
                 event.ended_s = seen.now()
-        except (Forbidden, Unauthenticated):
+        except Forbidden, Unauthenticated:
             raise
         except (CuteError, TimeoutError) as error:
             self._add_violation("unavailable", f"{name}: {error}")
@@ -281,15 +282,23 @@ class Drill:
     async def _read_contents(self) -> dict[str, ByNode]:
         """Read every node's copy of the streams that were appended to."""
         contents: dict[str, ByNode] = {}
-        for stream, start in self._start_offsets().items():
+        starts = self._start_offsets()
+        for stream, start in sorted(starts.items()):  # a topic comes before its partitions
             try:
                 info = await self.admin.stream(stream)
             except UnknownStream:
                 contents[stream] = dict.fromkeys(self._urls, ServedRecords(start, []))
                 continue
-            if "compact" not in str(info.config.get("cleanup.policy")):
-                contents[stream] = await read_from_each(self.admin, self._urls, stream, start)
-            # in a compacted stream, a missing record is not necessarily lost
+            if "compact" in str(info.config.get("cleanup.policy")):
+                continue  # a missing record is not necessarily lost
+            names = [*map(stored_name, info.partitions)] or [stream]
+            for name in names:
+                if name not in contents:
+                    first = min(start, starts.get(name, start))
+                    contents[name] = await read_from_each(self.admin, self._urls, name, first)
+            if info.partitions:
+                served = {name: next(iter(contents[name].values())) for name in names}
+                self.report.seen.place_in_partitions(stream, served)
         return contents
 
     def _start_offsets(self) -> dict[str, int]:

@@ -108,7 +108,7 @@ class Load:
                 answer = await response.json(content_type=None)
         except aiohttp.ClientConnectorError:
             answer = {"side_effect": "none"}
-        except (OSError, TimeoutError, ValueError, aiohttp.ClientError):
+        except OSError, TimeoutError, ValueError, aiohttp.ClientError:
             return
         if "first_offset" in answer:
             append.acknowledged(answer["first_offset"], self.seen.now())
@@ -136,6 +136,6 @@ class Load:
                     who = None if consistency == "linearizable" else f"local reads of {url}"
                     read = Read(began, self.seen.now(), page["next_offset"], who)
                     self.seen.reads[self.stream].append(read)
-            except (OSError, TimeoutError, ValueError, aiohttp.ClientError):
+            except OSError, TimeoutError, ValueError, aiohttp.ClientError:
                 pass
             await asyncio.sleep(READ_S)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from math import inf
@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 import xxhash
 
+from ...client.partitions import stored_name, topic_name
 from ..sim.engine.checks.history import Outcome
 
 HEADER: Final = "drill"
@@ -75,7 +76,10 @@ class ServedRecords(NamedTuple):
 
 @dataclass(slots=True)
 class Observations:
-    """The appends and reads that a drill's clients have made, by stream."""
+    """The appends and reads that a drill's clients have made, by stored name.
+
+    An append by a topic's name counts for the first partition until `place_in_partitions`.
+    """
 
     appends: defaultdict[str, list[Append]] = field(default_factory=lambda: defaultdict(list))
     reads: defaultdict[str, list[Read]] = field(default_factory=lambda: defaultdict(list))
@@ -89,13 +93,25 @@ class Observations:
 
     def append(self, stream: str, append: Append) -> Append:
         """Record the start of an append. Its outcome is unknown until one is recorded."""
-        self.appends[stream].append(append)
+        self.appends[stored_name(stream)].append(append)
         return append
 
     def forget(self, stream: str) -> None:
         """Forget a stream that a client deletes: its name may be reused."""
-        self.appends.pop(stream, None)
-        self.reads.pop(stream, None)
+        for by_partition in self.appends, self.reads:
+            for name in [name for name in by_partition if topic_name(name) == stream]:
+                del by_partition[name]
+
+    def place_in_partitions(self, topic: str, served: Mapping[str, ServedRecords]) -> None:
+        """Move each append by a topic's name to the partition that has its records.
+
+        `served` has the records by stored name. An append that is nowhere stays in the first.
+        """
+        first = {*served[topic].marks}
+        homes = {mark: name for name, records in served.items() for mark in records.marks}
+        for append in self.appends.pop(topic, ()):
+            mark = append.marks[0]
+            self.appends[topic if mark in first else homes.get(mark, topic)].append(append)
 
     def acknowledged(self) -> Iterator[Append]:
         return (

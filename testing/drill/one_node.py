@@ -12,7 +12,9 @@ import msgspec
 import xxhash
 
 from ...client import AsyncClient
+from ...client.partitions import first_partition, topic_name
 from ...client.transport.trust import load_ca_context
+from ...common.partitions import FIRST_PARTITION_HEADER
 from .observations import HEADER, ServedRecords, record_digest
 
 RESPONSE_S: Final = 8.0
@@ -40,11 +42,11 @@ class NotServed(Exception):
 async def read_from_each(
     client: AsyncClient, urls: Sequence[str], stream: str, start: int = 0
 ) -> dict[str, ServedRecords]:
-    """Return each node's copy of the stream, from `start` up to the current high watermark.
+    """Return each node's copy of a partition, from `start` up to the current high watermark.
 
-    Raises NotServed, and what the client's `read_page` raises.
+    `stream` is its stored name. Raises NotServed, and what the client's `read_page` raises.
     """
-    page = await client.read_page(stream, -1, consistency="linearizable")
+    page = await client.read_page(first_partition(stream), -1, consistency="linearizable")
     first = max(start, page.log_start_offset)
     async with http_session(READ_S) as session:
         return {
@@ -58,6 +60,8 @@ async def _read_from(
     marks: list[bytes] = []
     value_marks: list[bytes] = []
     digest = xxhash.xxh3_128()
+    # Unlike `NAME@0`, this means the first partition for nodes of every supported release.
+    headers = {"Accept": "application/msgpack", FIRST_PARTITION_HEADER: topic_name(stream)}
     while (offset := start + len(marks)) < end:
         query = {
             "offset": str(offset),
@@ -68,7 +72,7 @@ async def _read_from(
         async with session.get(
             f"{url}/v1/streams/{stream}/records",
             params=query,
-            headers={"Accept": "application/msgpack"},
+            headers=headers,
         ) as response:
             body = await response.read()
         if response.status != HTTPStatus.OK:

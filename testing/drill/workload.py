@@ -97,7 +97,7 @@ def _record_ack(line: bytes, seen: Observations) -> None:
         fields = json.loads(line)
         stream, offset, value = fields["stream"], fields["offset"], fields["value"].encode()
         key = fields["key"].encode() if fields.get("key") is not None else None
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         sys.stderr.buffer.write(line)
         return
     # Its start time is unknown.

@@ -57,7 +57,7 @@ class SeedWorker:
         self._folder.cleanup()
 
 
-def play_seeds(plan: Plan, seeds: Iterable[int], jobs: int) -> Generator[Outcome, None, None]:
+def play_seeds(plan: Plan, seeds: Iterable[int], jobs: int) -> Generator[Outcome]:
     """Yield the outcome of each seed, in their order."""
     with ExitStack() as stack:
         players = [stack.enter_context(closing(SeedWorker(plan))) for _ in range(jobs)]
@@ -81,7 +81,7 @@ def rerun_to_confirm(plan: Plan, first: Outcome) -> Outcome:
     reason = (
         f"two runs of this seed differ ({first.verdict}, then {second.verdict}): a program "
         "depends on something that is not simulated, such as a file outside its working folder "
-        "or the order of a set of functions, of classes or, before Python 3.12, of tuples with None"
+        "or the order of a set of functions or classes"
         f"{parting}"
     )
     return replace(first, verdict=Verdict.ERROR, reason=f"{first.reason}\n{reason}".lstrip())

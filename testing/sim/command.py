@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import shlex
 import signal
+import sys
 import tempfile
 import time
 from collections import deque
@@ -186,16 +187,18 @@ def _build_plan(app: str | None, faults: str | None, period: str | None) -> Plan
     return Plan(os.path.abspath(app or WHOLE_SCENARIO), names, seconds)
 
 
-def _run_all(plays: list[tuple[str, int]], jobs: int) -> Generator[tuple[str, Result], None, None]:
+def _run_all(plays: list[tuple[str, int]], jobs: int) -> Generator[tuple[str, Result]]:
     if jobs == 1:
         for name, seed in plays:
             yield name, simulate(name, seed)
         return
     other_children = set(multiprocessing.active_children())
     queued: deque[tuple[str, Future[Result]]] = deque()
+    # A fork server prints a traceback at an early Ctrl-C, and SIGTERM leaves its folder behind.
+    start = multiprocessing.get_context("fork" if sys.platform == "linux" else "spawn")
     with (
         tempfile.TemporaryDirectory(prefix="cute-sim-") as folder,
-        ProcessPoolExecutor(jobs, initializer=_prepare_worker, initargs=(folder,)) as pool,
+        ProcessPoolExecutor(jobs, start, initializer=_prepare_worker, initargs=(folder,)) as pool,
     ):
         try:
             for name, seed in plays:

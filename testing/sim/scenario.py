@@ -10,15 +10,13 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from .nodes import Cluster
 from .plan import Plan
 from .programs import Observer, Program, call
 from .system import tcp
 from .system.kernel import kernel
-
-T = TypeVar("T")
 
 PROGRAMS_MAX: Final = 250
 OUTSIDE_S: Final = 0.003
@@ -149,7 +147,7 @@ class Sim:
         """Add a line to the history, in the name of the calling program."""
         kernel.process.on_output(str(text))
 
-    def outside(self, act: Callable[[], T]) -> Any:
+    def outside[T](self, act: Callable[[], T]) -> Any:
         """Return `act()`, called as if by a remote service: the caller may die before or after.
 
         Await the result in an `async def`.
@@ -185,13 +183,13 @@ class Sim:
             self._programs.append(program)
 
 
-def _run_action(act: Callable[[], T]) -> T:
+def _run_action[T](act: Callable[[], T]) -> T:
     kernel.process.before_step("calls sim.outside")
     kernel.process.on_effect()
     return act()
 
 
-async def _outside(act: Callable[[], T]) -> T:
+async def _outside[T](act: Callable[[], T]) -> T:
     await asyncio.sleep(kernel.delay_s(OUTSIDE_S))
     result = _run_action(act)
     await asyncio.sleep(kernel.delay_s(OUTSIDE_S))

@@ -20,7 +20,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks import former
 from benchmarks.tools import against, machine, report
 from benchmarks.tools.trial import Trial
 
@@ -75,6 +74,7 @@ LOADS = {
     "ship": Load(
         "benchmarks.loads.ship", "--lines 20000 --rounds 1 --mib 4 --seconds 5 --deleted 200"
     ),
+    "commands": Load("benchmarks.loads.commands", "--rows 2000 --rounds 1"),
     "otlp": Load("benchmarks.loads.otlp", "--lines 20000 --kills 1 --rounds 1"),
     "history-age": Load("benchmarks.loads.history_age", "--hours 48 --rounds 3"),
     "replay": Load("benchmarks.loads.replay", "--records 4000 --streams 10 --rounds 1"),
@@ -139,19 +139,16 @@ def flag_of(option: str) -> str:
     return f"--{option.replace('_', '-')}"
 
 
-def parse(asked: str, given: list[str]) -> tuple[str, argparse.Namespace]:
-    """Return the load that a name or an alias stands for, and its arguments."""
-    name, *implied = shlex.split(former.ALIASES.get(asked, asked))
+def parse(name: str, given: list[str]) -> argparse.Namespace:
+    """Return the arguments of a load."""
     parser = parser_of(name)
-    if option := former.ARGUMENTS.get(asked):
-        parser.add_argument(option, nargs="?", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     quick = shlex.split(LOADS[name].quick) if "--quick" in given else []
-    arguments = parser.parse_args([*implied, *quick, *given])
+    arguments = parser.parse_args([*quick, *given])
     if arguments.against is not None and not Path(arguments.against, "replication").is_dir():
         parser.error(f"--against: expected a checkout of Cute Logger, got {arguments.against!r}")
     if arguments.turns < 1:
         parser.error(f"--turns: expected at least 1, got {arguments.turns}")
-    return name, arguments
+    return arguments
 
 
 def run(name: str, arguments: argparse.Namespace) -> int:
@@ -180,16 +177,11 @@ def run(name: str, arguments: argparse.Namespace) -> int:
 
 
 def main(words: list[str]) -> int:
-    asked, *given = words or [""]
-    if asked in former.DESCRIBED:
-        print(f"`{asked}` is no longer a benchmark: see {former.DESCRIPTION}")
-        return 0
-    if asked in former.ALIASES:
-        print(f"`{asked}` runs `{former.ALIASES[asked]}`", flush=True)
-    elif asked not in LOADS:
+    name, *given = words or [""]
+    if name not in LOADS:
         print(f"{__doc__}\nLoads: {', '.join(LOADS)}", file=sys.stderr)
         return 2
-    return run(*parse(asked, given))
+    return run(name, parse(name, given))
 
 
 if __name__ == "__main__":

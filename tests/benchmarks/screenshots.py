@@ -43,7 +43,7 @@ VIEWS: Final = (
 )
 TROUBLE: Final = "header:has(.dot.warn, .dot.bad), ol.lines li:has(.warn, .bad)"
 """The selector of a verdict that is not healthy, and of warnings among the events."""
-CLICKS: Final = ("clicks", "clicks@1", "clicks@2")
+CLICKS: Final = ("clicks@0", "clicks@1", "clicks@2")
 """The partitions of the sample topic."""
 SETTLED_MS: Final = 20_000
 """The wait before a screenshot: growth rates appear only after the UI's second poll."""

@@ -1,6 +1,5 @@
 """A `sitecustomize` that turns this build into a later release: see `support.builds`."""
 
-import sys
 from typing import Annotated
 
 import msgspec
@@ -23,10 +22,9 @@ def sections_in_pieces(snapshot, logs):
 
 
 def decode_section(packed):
-    """Say that the new section was read, and pass it on as one that changes nothing."""
+    """Pass the new section on as one that changes nothing."""
     if packed != SECTION:
         return _decode(packed)
-    print("read the newer section", file=sys.stderr)  # noqa: T201
     return sections.AbandonedRows([])
 
 

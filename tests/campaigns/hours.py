@@ -94,7 +94,8 @@ class Load:
                 self.done["transact"] += 1
 
     async def _work(self) -> None:
-        async with self._log.work("jobs", group="g", attempts=2, dead_letters="dead") as jobs:
+        options = {"attempts": 2, "dead_letters": "dead", "on_gap": "skip"}
+        async with self._log.work("jobs", group="g", **options) as jobs:
             async for job in jobs:
                 async with job:
                     self.done["work"] += 1

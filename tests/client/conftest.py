@@ -1,9 +1,10 @@
-"""Fixtures for scripted nodes."""
+"""Fixtures for scripted nodes and the client's threads."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -40,6 +41,19 @@ def remote() -> Iterator[ScriptedNode]:
     loop.call_soon_threadsafe(loop.stop)
     thread.join()
     loop.close()
+
+
+@pytest.fixture
+def slowly_ending_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Delay each helper thread after its work, as the scheduler of a busy machine may."""
+    run = threading.Thread.run
+
+    def run_and_linger(thread: threading.Thread) -> None:
+        run(thread)
+        if thread.name == "cute-client-helper":
+            time.sleep(0.2)
+
+    monkeypatch.setattr(threading.Thread, "run", run_and_linger)
 
 
 async def _end(scripted: ScriptedNode) -> None:

@@ -180,10 +180,12 @@ async def test_closing_the_client_leaves_the_outcome_of_the_rest_unknown(
     node: ScriptedNode,
 ) -> None:
     node.plays = 10 * [Plays.after(asyncio.Event())]  # a busy machine makes the client retry
-    async with AsyncClient([node.url]) as log:
-        producer = log.producer("s", linger_ms=0)
-        future = await producer.send(b"a")
-        await node.wait_for_appends(1)
+    log = AsyncClient([node.url])
+    producer = log.producer("s", linger_ms=0)
+    future = await producer.send(b"a")
+    await node.wait_for_appends(1)
+    with pytest.raises(OutcomeUnknown):
+        await log.close()
     with pytest.raises(OutcomeUnknown):
         future.result()
     with pytest.raises(RuntimeError):

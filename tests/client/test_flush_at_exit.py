@@ -24,6 +24,7 @@ from cute_logger.client import (
     UnknownStream,
 )
 from cute_logger.client.producer import unchecked_failures
+from support.producers import drain, drain_blocking
 from support.scripted_node import Plays, ScriptedNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
@@ -205,7 +206,7 @@ def test_later_send_warns_of_unchecked_failures_on_its_own_thread(
     with Client([remote.url]) as log:
         producer = log.producer("s")
         producer.send_many(["a", "b"])
-        producer.flush()
+        drain_blocking(producer)
         for now in (1, 6, 60):
             times.append(now)
             producer.send("c").result()
@@ -224,7 +225,7 @@ async def test_send_does_not_warn_of_checked_or_recent_failures(
             await (await producer.send("checked"))
         times.append(4)
         recent = await producer.send("recent")
-        await producer.flush()
+        await drain(producer)
         times.append(6)
         await producer.send("a")
         assert "not checked" not in caplog.text
@@ -237,7 +238,7 @@ async def test_send_does_not_warn_of_checked_or_recent_failures(
 def test_close_reports_the_number_of_unacknowledged_records(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with Client([NOBODY]) as log:
+    with pytest.raises(CuteError), Client([NOBODY]) as log:
         futures = [log.producer("s").send("a") for _ in range(3)]
     assert all(isinstance(future.exception(0), CuteError) for future in futures)
     assert "sent to stream s but not acknowledged: 1 (" in caplog.text

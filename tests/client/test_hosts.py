@@ -78,20 +78,24 @@ def test_any_first_use_notices_a_fork_without_hooks(remote: ScriptedNode, before
         ]
 
         # Park the clients' threads: one that waits for the interpreter lock would hang the child.
-        parked, resume = threading.Semaphore(0), threading.Event()
+        # They wait on a pipe, as an idle loop does. Recent Pythons keep the waiters of all locks
+        # on those threads' stacks, which the child reuses, so that it can crash on any lock.
+        parked, (pause, resume) = threading.Semaphore(0), os.pipe()
         for client in log, handler._client:
-            client._thread.call_later(0, lambda: (parked.release(), resume.wait()))
+            client._thread.call_later(0, lambda: (parked.release(), os.read(pause, 1)))
             parked.acquire()
         def states():
             for task in os.listdir("/proc/self/task"):
                 yield open(f"/proc/self/task/{{task}}/stat").read().rpartition(") ")[2][0]
         while time.sleep(0.1) or [*states()].count("R") > 1:
             pass
-        for use in uses:
-            if ctypes.PyDLL(None).fork() == 0:
-                signal.alarm(60); use(); os._exit(0)
-            assert os.wait()[1] == 0, use
-        resume.set()
+        try:
+            for use in uses:
+                if ctypes.PyDLL(None).fork() == 0:
+                    signal.alarm(60); use(); os._exit(0)
+                assert (status := os.wait()[1]) == 0, (use, status)
+        finally:
+            os.close(resume)
     """
     assert not run(remote, program, before=before)
     expected = [b"parent", b"thread"] * 3 + [b"refused", b"own", b"line", b"send", b"many"]
@@ -355,10 +359,10 @@ async def test_cloned_batching_producer_neither_repeats_nor_reorders(
         second._window._producer, second._window._sequence = first._window._producer, 1
         await (await first.send_many(["first"] * ahead))
         sent = [await second.send(b"%d" % number) for number in range(batches)]
-        await second.flush()
+        await asyncio.wait(sent)
+        failures = [future.exception() for future in sent if future.exception()]
         stored = [int(record.value) for record in await log.read("s", 1 + ahead)]
     assert stored == [number for number, future in enumerate(sent) if not future.exception()]
-    failures = [future.exception() for future in sent if future.exception()]
     assert len(failures) <= (ahead if batches > ahead else 0)
     assert all(isinstance(failure, IdempotencyConflict) for failure in failures)
 

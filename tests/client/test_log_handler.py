@@ -109,7 +109,7 @@ def test_missing_stream_is_reported_on_stderr_and_later_in_the_stream(
     cute_cluster: CuteCluster, logger: logging.Logger, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log = cute_cluster.client()
-    handler = LogHandler(cute_cluster.urls, "app")
+    handler = LogHandler(cute_cluster.urls, "app", create=False)
     logger.addHandler(handler)
     logger.info("lost")
     told = ""
@@ -181,7 +181,7 @@ def test_handler_works_without_stderr(
     closed.close()
     monkeypatch.setattr(sys, "stderr", closed)
     log = cute_cluster.client()
-    handler = LogHandler(cute_cluster.urls, "app")
+    handler = LogHandler(cute_cluster.urls, "app", create=False)
     logger.addHandler(handler)
     for number in range(3):
         logger.info("lost %d", number)

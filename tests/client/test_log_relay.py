@@ -112,6 +112,16 @@ def test_full_queue_and_failing_handler_are_reported(thread, handler, monkeypatc
     assert "dropped for slow handlers: 3" in stderr
 
 
+@pytest.mark.usefixtures("slowly_ending_threads")
+def test_flush_waits_for_the_end_of_the_handling_thread(thread, handler) -> None:
+    before = set(threading.enumerate())
+    warn_on(thread, "a")
+    warn_on(thread, "b")
+    flush(thread)
+    assert handler.messages == ["a", "b"]
+    assert set(threading.enumerate()) <= before
+
+
 AT_EXIT = """
 import asyncio, atexit, logging, time
 from cute_logger.client.blocking import log_relay, loop_thread

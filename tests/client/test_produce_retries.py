@@ -23,6 +23,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.transport.lifetime import Lifetime
 from support.scripted_node import Plays, ScriptedNode
+from support.waiting import DEADLINE_S
 
 NOBODY = "http://127.0.0.1:9"
 
@@ -241,11 +242,12 @@ async def test_waiting_appends_get_slots_in_order_and_lose_none(
     async with AsyncClient([node.url]) as log:
 
         async def first() -> None:
-            await log.produce("s", "a")
+            await log.produce("s", "a", timeout=DEADLINE_S)
             tasks["c"].cancel()  # it has just been given the slot
 
         tasks = {"a": asyncio.create_task(first())}
-        tasks |= {name: asyncio.create_task(log.produce("s", name)) for name in "bcde"}
+        for number, name in enumerate("bcde", 2):  # with other timeouts, they share no batch
+            tasks[name] = asyncio.create_task(log.produce("s", name, timeout=number * DEADLINE_S))
         await node.wait_for_appends(1)
         with pytest.raises(Throttled, match="too many appends"):
             await log.produce("s", "late", timeout=0.01)

@@ -68,7 +68,7 @@ SAMPLES: dict[type, object] = {
     inspect.BoolType: True,
     inspect.IntType: 7,
     inspect.FloatType: 0.5,
-    inspect.StrType: "text",
+    inspect.StrType: "text@1",  # also the name of a partition
     inspect.BytesType: b"bytes",
     inspect.NoneType: None,
     inspect.AnyType: None,
@@ -137,6 +137,7 @@ def test_fields_of_a_newer_node_are_ignored(answer: Answer) -> None:
 def test_a_newer_nodes_stream_settings_may_be_of_any_type() -> None:
     config = {"retention.ms": 1, "ratio": 0.5, "names": ["a"], "none": None}
     body = {"name": "s", "log_start_offset": 0, "high_watermark": 0, "bytes": 0, "segments": 0}
+    body["last_timestamp"] = None
     assert streams.stream_info_from(body | {"config": config}).config == config
 
 
@@ -155,7 +156,7 @@ def test_a_field_of_another_type_is_malformed(answer: Answer) -> None:
             answer.decode(body | {name: [[]]})
 
 
-FIRST_NODE = {
+BARE_NODE = {
     "id": "n1",
     "http": None,
     "raft": "h:1",
@@ -165,16 +166,16 @@ FIRST_NODE = {
     "connected": True,
     "last_seen_ms": 0,
 }
-FIRST_CLUSTER = {
+BARE_CLUSTER = {
     "cluster_id": "c",
     "node": "n1",
     "leader": "n1",
     "term": 1,
     "commit_index": 7,
     "applied_index": 7,
-    "nodes": [FIRST_NODE],
+    "nodes": [BARE_NODE],
 }
-FIRST_RECEIPT = {
+BARE_RECEIPT = {
     "stream": "s",
     "first_offset": 0,
     "last_offset": 1,
@@ -185,7 +186,7 @@ FIRST_RECEIPT = {
     "duplicate": False,
     "durability": "quorum",
 }
-FIRST_LEASE = {
+BARE_LEASE = {
     "group": "g",
     "stream": "s",
     "member": "m",
@@ -198,26 +199,24 @@ FIRST_LEASE = {
 }
 
 
-def test_first_release_responses_get_defaults_for_newer_fields() -> None:
+def test_missing_optional_fields_get_their_defaults() -> None:
     node = NodeInfo("n1", None, "h:1", "voter", "leader", 7, True, 0)
-    assert cluster.cluster_from(FIRST_CLUSTER) == ClusterInfo(
-        "c", "n1", "n1", 1, 7, 7, None, [node]
-    )
-    assert streams.receipt_from(FIRST_RECEIPT) == Receipt("s", 0, 1, 2, 9, 1, 7, False, "quorum")
-    assert groups.lease_from(FIRST_LEASE) == Lease("g", "s", "m", 3, 5, None, 7)
+    assert cluster.cluster_from(BARE_CLUSTER) == ClusterInfo("c", "n1", "n1", 1, 7, 7, None, [node])
+    assert streams.receipt_from(BARE_RECEIPT) == Receipt("s", 0, 1, 2, 9, 1, 7, False, "quorum")
+    assert groups.lease_from(BARE_LEASE) == Lease("g", "s", "m", 3, 5, None, 7)
 
 
 def test_responses_share_no_mutable_default() -> None:
-    first, second = cluster.cluster_from(FIRST_CLUSTER), cluster.cluster_from(FIRST_CLUSTER)
+    first, second = cluster.cluster_from(BARE_CLUSTER), cluster.cluster_from(BARE_CLUSTER)
     assert first.waits_for is not second.waits_for
 
 
 def test_a_cluster_without_its_nodes_is_malformed() -> None:
     with pytest.raises(MalformedResponse, match="nodes"):
-        cluster.cluster_from({key: each for key, each in FIRST_CLUSTER.items() if key != "nodes"})
+        cluster.cluster_from({key: each for key, each in BARE_CLUSTER.items() if key != "nodes"})
 
 
 def test_responses_are_plain_dataclasses() -> None:
-    receipt, lease = streams.receipt_from(FIRST_RECEIPT), groups.lease_from(FIRST_LEASE)
-    assert asdict(receipt) == FIRST_RECEIPT | {"stream_id": None}
+    receipt, lease = streams.receipt_from(BARE_RECEIPT), groups.lease_from(BARE_LEASE)
+    assert asdict(receipt) == BARE_RECEIPT | {"stream_id": None}
     assert replace(lease, offset=4).offset == 4

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import random
+import sys
 import weakref
 from contextlib import suppress
 
@@ -167,3 +168,16 @@ def test_body_is_freed_without_the_garbage_collector(rest: bytes) -> None:
         assert body() is None
     finally:
         gc.enable()
+
+
+def test_abandoned_body_is_collected_silently(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An error's traceback can keep the parser of an incomplete response in a cycle."""
+    complaints = []
+    monkeypatch.setattr(sys, "unraisablehook", complaints.append)
+    parser, data = ResponseParser(HEAD_BYTES_MAX, 1000), OK + SIZED[:-2]
+    parser.feed(memoryview(data), len(data))
+    assert parser.missing is not None
+    parser.cycle = parser
+    del parser
+    gc.collect()
+    assert complaints == []

@@ -77,7 +77,6 @@ class Process:
     def __init__(self, cluster: Cluster, loops: int, guilty: set[int]) -> None:
         self.cluster = cluster
         self.guilty = guilty
-        self.knows_ahead: bool | None = None
         self.begun: set[int] = set()
         """Jobs that have started and not finished."""
         self.attempts: dict[int, int] = {}
@@ -92,11 +91,8 @@ class Process:
         self, said: Iterable[Report], *, take: int = 0, is_ahead: bool = False, **_: Any
     ) -> WorkResponse:
         """Stand in for `Exchange.send_reports`."""
-        if is_ahead and self.knows_ahead is None:
-            take = 0
         await self.some_time()
-        taken = self.cluster.work(said, take, is_ahead=is_ahead and bool(self.knows_ahead))
-        self.knows_ahead = True
+        taken = self.cluster.work(said, take, is_ahead=is_ahead)
         await self.some_time()
         jobs = [
             (attempt, Record(b"x", offset=offset))

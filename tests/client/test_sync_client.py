@@ -13,6 +13,7 @@ from cute_logger.client import (
     UnknownStream,
 )
 from support.scripted_node import Plays, ScriptedNode
+from support.waiting import DEADLINE_S, until_blocking
 
 pytestmark = pytest.mark.interpreter
 
@@ -91,6 +92,7 @@ def test_closed_client_refuses_calls_and_close_is_idempotent(remote: ScriptedNod
         log.read("s")
 
 
+@pytest.mark.usefixtures("slowly_ending_threads")
 def test_closed_client_leaves_no_thread(remote: ScriptedNode) -> None:
     before = set(threading.enumerate())
     with Client([remote.url]) as log:
@@ -98,11 +100,33 @@ def test_closed_client_leaves_no_thread(remote: ScriptedNode) -> None:
     assert set(threading.enumerate()) <= before
 
 
+def test_a_helper_thread_may_close_the_client_as_it_ends(
+    remote: ScriptedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A `__del__` can run on any thread."""
+    monkeypatch.setattr("cute_logger.client.blocking.loop_thread.HELPERS_END_S", 0.01)
+    log, run = Client([remote.url]), threading.Thread.run
+    has_produced, has_closed = threading.Event(), threading.Event()
+    before = set(threading.enumerate())
+
+    def run_and_close(thread: threading.Thread) -> None:
+        run(thread)
+        if thread.name == "cute-client-helper" and has_produced.wait(DEADLINE_S):
+            log.close()
+            has_closed.set()
+
+    monkeypatch.setattr(threading.Thread, "run", run_and_close)
+    log.produce("s", b"a")
+    has_produced.set()
+    assert has_closed.wait(DEADLINE_S)
+    until_blocking(lambda: set(threading.enumerate()) <= before)
+
+
 def test_wrong_urls_start_no_thread() -> None:
-    before = threading.active_count()
+    before = set(threading.enumerate())
     with pytest.raises(ValueError, match="base URL"):
         Client(["nowhere"])
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
 
 
 def public_methods(of: type) -> dict[str, inspect.Signature]:

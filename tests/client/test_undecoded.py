@@ -159,3 +159,16 @@ async def test_no_page_is_requested_while_too_many_are_undecoded() -> None:
     first.drop_rest()
     await entering
     await turn.__aexit__(None, None, None)
+
+
+async def test_turns_are_smaller_only_while_many_partitions_are_busy() -> None:
+    budget = ReadBudget(32 * MiB)
+    decoders = [budget.add_partition() for _ in range(1000)]
+    assert budget.turn_records == 10_000
+    for decoder in decoders[:100]:
+        async with decoder.turn():
+            decoder.begin(page_of([RecordRow(None, b"x")]))
+    assert (budget.turn_records, budget.has_credit_for_busy) == (500, False)
+    for decoder in decoders[1:]:
+        decoder.drop_rest()
+    assert (budget.turn_records, budget.has_credit_for_busy) == (10_000, True)

@@ -92,6 +92,7 @@ def cluster(node: ScriptedNode, second_node: ScriptedNode) -> tuple[ScriptedNode
 def elect(term: int, leader: ScriptedNode, *nodes: ScriptedNode) -> None:
     named = {each: f"n{number}" for number, each in enumerate(nodes, 1)}
     rest = {"raft": None, "role": "voter", "state": "?", "connected": True}
+    rest |= {"match_index": None, "last_seen_ms": None}
     members = [{"id": named[each], "http": each.url} | rest for each in nodes]
     for each in nodes:
         each.view = {"node": named[each], "leader": named[leader], "term": term, "nodes": members}
@@ -127,7 +128,7 @@ async def test_a_slow_leader_is_waited_for(cluster: tuple[ScriptedNode, Scripted
         await log.cluster()
         await log.produce("s", b"before")
         first.plays = [Plays.after(event)] * 20
-        writing = [asyncio.create_task(log.produce("s", b"slow")) for _ in range(20)]
+        writing = [asyncio.create_task(log.produce("s", [b"slow"] * 2)) for _ in range(20)]
         await second.wait_for_looks(8)  # longer than `LEADER_SILENT_S`
         assert not any(each.done() for each in writing)
         event.set()

@@ -10,7 +10,7 @@ from cute_logger.client.uptime import uptime_s
 
 
 def test_clock_works_if_python_lacks_the_constant(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Builds against an old C library, such as conda's Python 3.11.7, have no CLOCK_BOOTTIME."""
+    """Builds against an old C library have no CLOCK_BOOTTIME."""
     before = uptime_s()
     with monkeypatch.context() as patch:
         patch.delattr(time, "CLOCK_BOOTTIME", raising=False)

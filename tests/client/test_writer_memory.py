@@ -30,6 +30,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.producer import unchecked_failures
 from cute_logger.client.producer.unchecked_failures import TRACEBACKS_MAX
+from support.producers import drain, drain_blocking
 from support.scripted_node import Plays, ScriptedNode
 from support.waiting import until, until_blocking
 
@@ -56,7 +57,7 @@ def held() -> Iterator[Callable[[], int]]:
     def count() -> int:
         traces = tracemalloc.take_snapshot().traces
         files = [trace.traceback[0].filename for trace in traces if trace.size >= SIZE]
-        return sum("client" in file and "site-packages" not in file for file in files)
+        return sum("/client/" in file and "site-packages" not in file for file in files)
 
     gc.disable()
     tracemalloc.start()
@@ -91,7 +92,7 @@ def test_blocking_producer_keeps_no_failed_records(failing: str, held: Callable[
     with Client([failing], timeout=0.2) as log:
         producer = log.producer("s", batch_bytes=3 * SIZE, linger_ms=50)
         futures = [producer.send(Record(large(), b"k")), producer.send_many([large()] * 7)]
-        producer.flush()
+        drain_blocking(producer)
         until_blocking(lambda: held() == 0)
         assert all(isinstance(future.exception(), CuteError) for future in futures)
         check_only_the_last()
@@ -112,7 +113,7 @@ async def test_async_producer_keeps_no_failed_records(
     async with AsyncClient([failing], timeout=0.2) as log:
         producer = log.producer("s", batch_bytes=3 * SIZE, linger_ms=50)
         futures = [await producer.send(large()), await producer.send_many([large()] * 7)]
-        await producer.flush()
+        await drain(producer)
         await until(lambda: held() == 0)
         assert all(isinstance(future.exception(), CuteError) for future in futures)
         await check_only_the_last()
@@ -128,7 +129,7 @@ def test_blocking_producer_keeps_the_frames_of_few_raised_failures(
         value = large()
         producer.send(value[:1])
         futures = [producer.send("last")]
-        producer.flush()
+        drain_blocking(producer)
         with suppress(UnknownStream):
             futures.pop().result()
 
@@ -161,7 +162,7 @@ async def test_async_producer_keeps_the_frames_of_few_raised_failures(
         producer = log.producer("s", batch_records=2, in_flight=1)
         for _ in range(BATCHES):
             await check_only_one()
-            await producer.flush()
+            await drain(producer)
         await until(lambda: held() <= TRACEBACKS_MAX + 1)
         with pytest.raises(UnknownStream):
             await producer.close()
@@ -183,7 +184,7 @@ def test_single_appends_keep_no_failed_records(failing: str, held: Callable[[], 
 
 def test_handler_keeps_no_refused_lines(remote: ScriptedNode, held: Callable[[], int]) -> None:
     remote.plays = [MISSING] * 100
-    handler = LogHandler([remote.url], "s")
+    handler = LogHandler([remote.url], "s", create=False)
     for _ in range(3):
         handler.handle(
             logging.makeLogRecord({"name": "app", "levelname": "INFO", "msg": "x" * SIZE})
@@ -233,7 +234,7 @@ async def test_futures_that_are_checked_late_are_forgotten_with_the_next_batch(
     async def check_after_a_flush() -> None:
         value = large()
         futures = [await producer.send(value)]
-        await producer.flush()
+        await drain(producer)
         with suppress(UnknownStream):
             futures.pop().result()
 
@@ -277,12 +278,12 @@ def test_failure_that_leaves_the_block_keeps_its_traceback_until_it_is_handled(
         with log.producer("s", batch_records=2, linger_ms=60_000) as producer:
             futures = [producer.send(value[:1])]
             producer.send("unchecked")
-            producer.flush()
+            drain_blocking(producer)
             try:
                 futures.pop().result()
             finally:
                 producer.send_many(["later"] * 2 * BATCHES)
-                producer.flush()
+                drain_blocking(producer)
 
     remote.plays = [MISSING] * 10 * BATCHES
     functions = []
@@ -301,7 +302,7 @@ def test_failure_that_is_raised_last_keeps_its_traceback_and_so_does_the_program
     def fail_a_batch() -> Future[int]:
         future = producer.send("a")
         producer.send("unchecked")
-        producer.flush()
+        drain_blocking(producer)
         return future
 
     def raise_newer_ones() -> None:
@@ -335,7 +336,7 @@ def test_each_future_has_the_failure_with_its_details(remote: ScriptedNode) -> N
     remote.plays = [Plays.refuse(413, "record_too_large", limit_bytes=7)]
     with Client([remote.url]) as log, log.producer("s", linger_ms=60_000) as producer:
         futures = [producer.send("a"), producer.send_many(["b", "c"])]
-        producer.flush()
+        drain_blocking(producer)
         failures = [future.exception() for future in futures]
     for failure in [*failures, copy.deepcopy(failures[0])]:
         assert type(failure) is RecordTooLarge
@@ -349,7 +350,7 @@ def test_failure_that_leaves_the_block_is_not_noted_on_itself(remote: ScriptedNo
             producer.send("a")
             producer.send("b")
             last = producer.send("c"), producer.send("d")
-            producer.flush()
+            drain_blocking(producer)
             last[1].result()
 
     remote.plays = [None, MISSING]
@@ -362,7 +363,7 @@ def test_exception_that_the_program_is_handling_keeps_its_traceback(remote: Scri
     async def send() -> BaseException | None:
         async with AsyncClient([remote.url]) as log, log.producer("s") as producer:
             future = await producer.send("a")
-            await producer.flush()
+            await drain(producer)
             return future.exception()
 
     remote.plays = [MISSING]
@@ -379,13 +380,15 @@ def test_unchecked_failures_keep_their_count_and_first_cause(
     monkeypatch.setattr(unchecked_failures, "FUTURES_MAX", 2)
     too_large = Plays.refuse(413, "record_too_large")
     remote.plays = [MISSING, too_large, *[MISSING] * 9, None, MISSING]
-    with Client([remote.url]) as log:
-        producer: Any = log.producer("s", batch_records=1, in_flight=1)
-        assert isinstance(producer.send("checked").exception(), UnknownStream)
-        producer.send_many(["a", "b", "c"])
-        for _ in range(7):
-            producer.send("d")
-        assert isinstance(producer.send_many(["written", "not"]).exception(), MixedOutcome)
+    log = Client([remote.url])
+    producer: Any = log.producer("s", batch_records=1, in_flight=1)
+    assert isinstance(producer.send("checked").exception(), UnknownStream)
+    producer.send_many(["a", "b", "c"])
+    for _ in range(7):
+        producer.send("d")
+    assert isinstance(producer.send_many(["written", "not"]).exception(), MixedOutcome)
+    with pytest.raises(RecordTooLarge):
+        log.close()
     (line,) = (line for line in caplog.messages if "not acknowledged" in line)
     assert "record_too_large" in line
     assert "not acknowledged: 10 (" in line
@@ -403,7 +406,7 @@ async def test_cancelled_calls_do_not_displace_unchecked_failures(
             while not producer._buffered_bytes:  # until the second value waits for room
                 await asyncio.sleep(0)
             sending.cancel()
-            await producer.flush()
+            await drain(producer)
         await producer.send("unchecked")
         with pytest.raises(UnknownStream):
             await producer.close()

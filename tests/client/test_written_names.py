@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeAliasType
 
 import msgspec
 import pydantic
 import pytest
 from pydantic import AliasChoices, AliasGenerator, AliasPath, BaseModel, Field
-from typing_extensions import TypeAliasType
 
 from cute_logger import Record
-
-T = TypeVar("T")
 
 
 class Refund(BaseModel):
@@ -67,7 +64,7 @@ class WithDataclass(BaseModel):
     checked: Checked
 
 
-class Envelope(BaseModel, Generic[T]):
+class Envelope[T](BaseModel):
     body: T
 
 
@@ -160,35 +157,43 @@ def test_validator_that_reads_the_written_name_keeps_working() -> None:
     assert Record.with_json(REFUND).json(Repaired).total_cents == 1250
 
 
-def test_unreadable_name_warns_once_and_raises_nothing(caplog) -> None:
-    class Formatted(BaseModel):
-        cents: int = Field(0, serialization_alias="total")
-
-    class Ambiguous(BaseModel):
-        old: int = Field(0, serialization_alias="previous")
-        new: int = Field(0, alias="old")
-
-    class Nested(BaseModel):
-        cents: int = Field(0, validation_alias=AliasPath("total", "cents"))
-
-    record = Record(b'{"total": "12.50 EUR", "previous": 1, "old": 2}')
-    for kind in Formatted, Ambiguous, Nested:
-        caplog.clear()
-        assert record.json(kind) == record.json(kind) == kind.model_validate_json(record.value)
-        (warning,) = caplog.messages
-        assert warning.startswith(f"{kind.__name__}.")
+class Formatted(BaseModel):
+    cents: int = Field(0, serialization_alias="total")
 
 
-def test_name_that_fits_several_models_of_a_union_warns(caplog) -> None:
-    Record.with_json(PRICE.gross).json(Net | Gross)
-    (warning,) = caplog.messages
-    assert warning.startswith("Gross.gross")
+class Ambiguous(BaseModel):
+    old: int = Field(0, serialization_alias="previous")
+    new: int = Field(0, alias="old")
 
 
-def test_json_that_only_pydantic_parses_warns(caplog) -> None:
-    class Measured(BaseModel):
-        count: int = Field(0, serialization_alias="n")
+class Nested(BaseModel):
+    cents: int = Field(0, validation_alias=AliasPath("total", "cents"))
 
-    assert Record(b'{"n": 1, "mean": NaN}').json(Measured) == Measured()
-    (warning,) = caplog.messages
-    assert warning.startswith("Measured.count")
+
+@pytest.mark.parametrize(
+    ("data", "kind", "label"),
+    [
+        (b'{"total": "12.50 EUR"}', Formatted, "Formatted.cents"),
+        (b'{"total": 1, "mean": NaN}', Formatted, "Formatted.cents"),  # only pydantic parses it
+        (b'{"previous": 1, "old": 2}', Ambiguous, "Ambiguous.old"),
+        (b'[{"cents": 1}]', list[Nested], "Nested.cents"),
+        (Record.with_json(PRICE.gross).value, Net | Gross, "Gross.gross"),
+    ],
+)
+def test_value_that_would_be_lost_raises(data: bytes, kind: Any, label: str) -> None:
+    with pytest.raises(ValueError, match=f"{label} is written as .* use one alias"):
+        Record(data).json(kind)
+
+
+@pytest.mark.parametrize(
+    ("data", "kind"),
+    [
+        (b'{"cents": 1, "mean": NaN}', Formatted),
+        (b'{"old": 2}', Ambiguous),
+        (b'{"previous": 2, "old": 2}', Ambiguous),
+        (b'{"total": {"cents": 1}}', Nested),
+        (b'{"total": {"cents": 1}, "cents": 2}', Nested),
+    ],
+)
+def test_ambiguous_model_is_read_if_no_value_is_lost(data: bytes, kind: Any) -> None:
+    assert Record(data).json(kind) == kind.model_validate_json(data)

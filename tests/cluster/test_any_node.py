@@ -64,7 +64,7 @@ async def test_a_follower_redirects_when_asked(shared_cluster: ProcessCluster) -
     assert headers["Location"] == f"{shared_cluster.url(leader)}/v1/streams/orders"
 
 
-async def test_without_a_majority_writes_are_refused_and_reads_continue(
+async def test_without_a_majority_writes_are_refused_and_local_reads_continue(
     cluster: ProcessCluster,
 ) -> None:
     leader = await cluster.leader()
@@ -86,9 +86,9 @@ async def test_without_a_majority_writes_are_refused_and_reads_continue(
     assert int(headers["Retry-After"]) >= 1
     assert set(codes[:-1]) <= {(504, "outcome_unknown", "maybe")}
 
-    status, page, _ = await http("GET", records)
+    status, page, _ = await http("GET", records, params={"consistency": "local"})
     assert (status, page["records"][0]["value"]) == (200, "kept")
-    status, problem, _ = await http("GET", records, params={"consistency": "linearizable"})
+    status, problem, _ = await http("GET", records)
     assert (status, problem["code"]) == (503, "no_leader")
     status, _, _ = await http("GET", f"{cluster.url(leader)}/readyz")
     assert status == 503

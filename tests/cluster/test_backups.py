@@ -175,7 +175,9 @@ async def test_compaction_retention_and_deletion_continue_during_a_backup(
 
 async def test_a_half_restored_folder_does_not_start(tmp_path: Path) -> None:
     (tmp_path / "n1" / "restoring").mkdir(parents=True)
+    (tmp_path / "n1" / "restoring" / "format").touch()
     words = ("--id", "n1", "--http", "127.0.0.1:9", "--raft", "127.0.0.1:1")
     done = await cute("node", *words, "--data", str(tmp_path / "n1"), "--cluster", "n1=127.0.0.1:1")
     assert done.code != 0
-    assert 'it contains "restoring"' in done.stderr
+    assert "a restore did not finish" in done.stderr
+    assert "did you mean" not in done.stderr

@@ -47,7 +47,7 @@ async def wait_until_served_by(url: str, names: set[str], *, is_unfit: bool = Fa
         while set(served[-6:]) != names:
             await asyncio.sleep(0.05)
             try:
-                async with http.get(f"{url}/v1/streams") as response:
+                async with http.get(f"{url}/v1/streams?consistency=local") as response:
                     is_expected = response.ok and ("Cute-Unfit" in response.headers) == is_unfit
                     served.append(response.headers["Cute-Node"] if is_expected else None)
             except aiohttp.ClientError:
@@ -75,6 +75,7 @@ async def test_haproxy_drops_a_frozen_node_and_serves_reads_without_a_leader(
                 await direct.read("s", after=log.session_token)
             cluster.kill(leader)
             await wait_until_served_by(url, {last}, is_unfit=True)
-            assert sorted(int(record.value) for record in await log.read("s")) == [*range(6)]
+            records = await log.read("s", consistency="local")
+            assert sorted(int(record.value) for record in records) == [*range(6)]
     finally:
         cluster.kill(*cluster.processes)

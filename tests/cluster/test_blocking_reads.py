@@ -31,7 +31,7 @@ async def test_direct_reads_follow_read_from_and_leave_a_frozen_node(
         used.clear()
         while set(used[-4 * caller.READS_PER_FOLLOWER :]) != urls:
             assert monotonic() < deadline, f"expected direct reads at {urls}, got {set(used)}"
-            assert log.get("s", "k").value == b"v"
+            assert log.get("s", "k", consistency="local").value == b"v"
 
     monkeypatch.setattr(DirectHttp, "read", recorded)
     leader = await cluster.leader()
@@ -48,6 +48,6 @@ async def test_direct_reads_follow_read_from_and_leave_a_frozen_node(
         for log in (rotating, steady):
             used.clear()
             for _ in range(4 * caller.READS_PER_FOLLOWER):
-                assert log.get("s", "k").value == b"v"
+                assert log.get("s", "k", consistency="local").value == b"v"
             assert used.count(urls[frozen]) <= 1
         read_until_direct(rotating, {urls[other]})

@@ -87,7 +87,6 @@ async def test_append_succeeds_after_an_approved_stop(case: str, tmp_path: Path)
 
 LOW = {"disk_is_short": True, "disk_is_full": False}
 FULL = {"disk_is_short": True, "disk_is_full": True}
-OLDER_FULL = {"disk_is_short": True, "disk_free_bytes": 9, "settings": {"disk_reserve": 80}}
 
 
 @pytest.mark.parametrize(
@@ -95,7 +94,6 @@ OLDER_FULL = {"disk_is_short": True, "disk_free_bytes": 9, "settings": {"disk_re
     [
         ([LOW], 1, "2 others have everything"),
         ([FULL], 0, "n3 has a full disk"),
-        ([OLDER_FULL], 0, "n3 has a full disk"),
         ([{"wal_wait_ms": 6_000}], 0, "n3 has a disk that does not respond"),
         ([{"connected": False}], 0, "n3 cannot be reached"),
         ([{"links_ms": {"n1": 2_000, "n2": 2_000}}], 0, "n3 has round trips that are too long"),
@@ -119,7 +117,7 @@ def test_may_fail_and_can_stop_agree(
 
 def status_with(*changes: dict[str, Any]) -> ClusterInfo:
     """Return the status of the leader n1, with a voter for each of `changes`."""
-    healthy = NodeInfo("", None, None, "voter", "", 9, True, 0, version="0.8.0")
+    healthy = NodeInfo("", None, None, "voter", "", 9, True, 0)
     nodes = [replace(healthy, id=f"n{number}", **each) for number, each in enumerate(changes, 1)]
     return ClusterInfo("c", "n1", "n1", 1, 9, 9, 8, nodes)
 
@@ -133,8 +131,7 @@ ABSENT = {"connected": False}
     [
         ([{}, {"links_ms": {"n1": 1}}], "n1", "no leader could be elected: n2 cannot reach n3"),
         ([{}, {"links_ms": {"n1": 1, "n2": 2_000}}], "n1", "between n2 and n3 are too long"),
-        ([LOW | {"version": "0.7.0"}, DRAINED], "n1", "n2 would lead, but is low on disk space"),
-        ([LOW, DRAINED | {"version": "0.7.0"}], "n1", None),
+        ([LOW, DRAINED], "n1", None),
         ([{}, {}, LOW, ABSENT | {"last_disk": "full"}], "n2", "and its disk was full"),
         ([{}, {}, LOW, ABSENT | {"last_disk": "ok"}], "n2", None),
         ([{}, {}, LOW, ABSENT], "n2", "n5 cannot be reached, so its disk may be full"),
@@ -151,12 +148,9 @@ def test_verdict_asks_who_would_lead_and_whom_it_would_count(
     assert assess(status, 0).may_fail == (0 if reason else 1)
 
 
-@pytest.mark.parametrize("is_published", [True, None], ids=["published", "older leader"])
 @pytest.mark.parametrize(("node", "can_stop"), [("n1", False), ("n3", False), ("n4", True)])
-def test_verdict_says_that_appends_are_already_refused(
-    is_published: bool | None, node: str, can_stop: bool
-) -> None:
-    status = status_with({"refuses_appends": is_published}, LOW, LOW, {"role": "learner"})
+def test_verdict_says_that_appends_are_already_refused(node: str, can_stop: bool) -> None:
+    status = status_with({"refuses_appends": True}, LOW, LOW, {"role": "learner"})
     verdict = stop_verdict(status, node, 9)
     assert verdict.can_stop == can_stop
     assert verdict.reason.startswith("appends are already refused for lack of disk space")

@@ -13,11 +13,9 @@ import pytest
 
 from cute_logger import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import command_of
 from support.command import cute_here
 from support.cpu_groups import CpuGroup, cpu_group
 from support.processes import PATIENT
-from support.releases import BY_VERSION
 from support.waiting import DEADLINE_S, until
 
 Groups = dict[str, CpuGroup]
@@ -30,15 +28,9 @@ def groups() -> Iterator[Groups]:
 
 
 @asynccontextmanager
-async def running(
-    folder: Path, groups: Groups, old: str | None = None
-) -> AsyncIterator[ProcessCluster]:
-    """Yield a cluster with a node in each group; the node `old` runs 0.15.0."""
-    builds = {old: command_of(BY_VERSION["0.15.0"])} if old else {}
-    sites = {
-        name: Site("127.0.0.1", folder, group.prefix + builds.get(name, ()))
-        for name, group in groups.items()
-    }
+async def running(folder: Path, groups: Groups) -> AsyncIterator[ProcessCluster]:
+    """Yield a cluster with a node in each group."""
+    sites = {name: Site("127.0.0.1", folder, group.prefix) for name, group in groups.items()}
     cluster = ProcessCluster(folder, settings=PATIENT, sites=sites)
     try:
         cluster.start()
@@ -93,32 +85,21 @@ async def test_much_smaller_limit_hands_over(tmp_path: Path, groups: Groups) -> 
         assert "too little CPU time" in found[0]
 
 
-async def test_limit_is_reported_in_a_cluster_with_an_older_node(
-    tmp_path: Path, groups: Groups
-) -> None:
-    async with running(tmp_path, groups, old="n3") as cluster:
+async def test_limit_is_reported(tmp_path: Path, groups: Groups) -> None:
+    async with running(tmp_path, groups) as cluster:
         groups["n1"].limit(0.1)
 
-        async def reported(by: str) -> dict[str, tuple[int | None, bool]]:
-            """Return each node's limit, and whether its `Latency` has arrived."""
-            async with aiohttp.request("GET", f"{cluster.url(by)}/v1/cluster") as response:
-                nodes = (await response.json())["nodes"]
-            return {
-                node["id"]: (node.get("cpu_limit_millicores"), node["timer_delay_ms"] is not None)
-                for node in nodes
-            }
-
         async def is_known() -> bool:
-            new, old = await reported("n2"), await reported("n3")
-            is_accepted = set(old.values()) == {(None, True)}
-            return is_accepted and (new["n1"], new["n3"]) == ((100, True), (None, True))
+            async with aiohttp.request("GET", f"{cluster.url('n2')}/v1/cluster") as response:
+                nodes = (await response.json())["nodes"]
+            return {node["id"]: node.get("cpu_limit_millicores") for node in nodes}["n1"] == 100
 
         async def is_named() -> bool:
             done = await cute_here("doctor", "--server", ",".join(cluster.urls))
             named = r"n1 reaches its CPU limit of 100m, and was throttled in \d+% of the periods"
             return bool(re.search(named, " ".join(done.stdout.decode().split())))
 
-        await until(is_known, "the reports of both builds")
+        await until(is_known, "the report of n1")
         async with flooded(cluster.url("n1")):
             await until(is_named, "doctor's note")
         async with aiohttp.request("GET", f"{cluster.url('n1')}/metrics") as response:

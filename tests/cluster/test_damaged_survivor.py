@@ -14,8 +14,10 @@ import aiohttp
 import pytest
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
+from support.processes import http
 from support.runbooks import Runbook
 from support.waiting import DEADLINE_S, until
 
@@ -51,6 +53,11 @@ class Survivor:
     async def fill(self) -> None:
         values = random.Random(0)
         async with AsyncClient(self.cluster.urls) as client:
+
+            async def has_level() -> bool:
+                return (await client.cluster()).feature_level == NEWEST_LEVEL
+
+            await until(has_level, "the newest feature level")
             await client.create_stream("orders", SETTINGS[self.kind] | {"segment.bytes": 16_384})
             for first in range(0, COUNT, 10):
                 # Only the second batch repeats keys, so that compaction has one result.
@@ -85,7 +92,7 @@ class Survivor:
         cluster.start()
 
         async def is_diagnosed() -> bool:
-            findings = (await finds(cluster, 1, "catch_up_blocked"))["findings"]
+            findings = (await finds(cluster, 2, "catch_up_blocked"))["findings"]
             return all(name in findings[0]["reason"] for name in OTHERS)
 
         await until(is_diagnosed, "doctor to name both blocked nodes")
@@ -138,6 +145,10 @@ async def survivor(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncItera
 
 
 async def test_the_segment_is_copied_from_an_old_folder(survivor: Survivor) -> None:
+    status, probe, _ = await http("GET", f"{survivor.cluster.url('n1')}/readyz")
+    assert (status, probe["reason"]) == (503, "awaiting_voters")
+    assert [(each["stream"], each["offset"]) for each in probe["damaged"]] == [("orders", 40)]
+
     data = survivor.cluster.data_of("n1")
     await survivor.stop("n1")
     shutil.copyfile(survivor.old_folder("n2") / survivor.segment, data / survivor.segment)
@@ -197,7 +208,7 @@ async def test_the_readable_records_are_saved_and_the_segment_is_trimmed(
     data = survivor.cluster.data_of("n1")
     saved = await survivor.cute("log", "export", data, "--stream", "orders", code=1)
     survivor.cluster.start("n1")
-    saved += await survivor.cute("read", "orders", "--json", "--from", 50)
+    saved += await survivor.cute("read", "orders", "--json", "--from", 50, "--consistency=local")
     readable = [offset for offset in survivor.records if offset not in range(40, 50)]
     assert [json.loads(line)["offset"] for line in saved.splitlines()] == readable
 

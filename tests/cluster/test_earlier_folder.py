@@ -1,4 +1,7 @@
-"""A data folder written by an earlier build opens with all of its contents, and the reverse."""
+"""The data folder of any release opens with all of its contents.
+
+The newest release opens that of this build, as long as the feature level has not risen.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,11 @@ from data_folders import busy, level_5, level_6, level_7, level_8, level_9
 from cute_logger.client import AsyncClient
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import (
-    command_of,
-    held_at_level,
-)
+from support.builds import command_of, held_at_level
 from support.data_folders import copied, facts_of
 from support.extent import IS_WHOLE, sampled
 from support.kafka import kafka
-from support.releases import NEWEST, Release, release_cases
+from support.releases import NEWEST, RELEASES
 
 
 @pytest.mark.parametrize(("name", "facts"), [("level-1", busy.facts), ("level-5", level_5.facts)])
@@ -62,10 +62,10 @@ async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_trans
     await check_continues(node, facts_of(name), facts)
 
 
-@pytest.mark.parametrize("release", release_cases(since="0.7.0", sample=[NEWEST]))
-async def test_release_opens_the_folder_of_a_killed_node_of_this_build(
-    tmp_path: Path, release: Release
+async def test_newest_release_opens_the_folder_of_a_killed_node_of_this_build(
+    tmp_path: Path,
 ) -> None:
+    release = RELEASES[-1]
     held = held_at_level(release.level, tmp_path / "held")
     folder, kept = await level_7.make(tmp_path, held, deletes_many=IS_WHOLE)
     site = Site("127.0.0.1", folder.parent, command_of(release))

@@ -1,4 +1,4 @@
-"""This client decodes the responses of real nodes of each earlier release."""
+"""This client works with a real node of the newest release."""
 
 from __future__ import annotations
 
@@ -9,19 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger import Client, ConditionFailed, NoMatch, Record, Refused, TxAppend, TxCommit
+from cute_logger import Client, ConditionFailed, NoMatch, Record, TxAppend, TxCommit
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import (
-    LEVEL_1,
-    LEVEL_6,
-    command_of,
-)
-from support.releases import NEWEST, Release, release_cases, releases
+from support.builds import command_of
+from support.releases import BY_VERSION, NEWEST
 
 
 @pytest.fixture
-def log(build: Release, tmp_path: Path) -> Iterator[Client]:
-    site = Site("127.0.0.1", tmp_path, command_of(build))
+def log(tmp_path: Path) -> Iterator[Client]:
+    site = Site("127.0.0.1", tmp_path, command_of(BY_VERSION[NEWEST]))
     cluster = ProcessCluster(tmp_path, 1, sites={"n1": site})
     cluster.start()
     try:
@@ -32,8 +28,7 @@ def log(build: Release, tmp_path: Path) -> Iterator[Client]:
         cluster.stop()
 
 
-@pytest.mark.parametrize("build", release_cases(sample=["0.1.0", "0.3.0", "0.4.0", NEWEST]))
-def test_client_decodes_responses_of_released_nodes(log: Client, build: Release) -> None:
+def test_client_decodes_responses_of_a_released_node(log: Client) -> None:
     assert [node.id for node in log.cluster().nodes] == ["n1"]
     assert log.create_stream("s").name == "s"
     assert log.produce("s", b"a", key="k").first_offset == 0
@@ -48,13 +43,8 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Release)
 
     for call in (log.read, log.query, log.count, partial(log.search_page, index="keys", eq="k")):
         for filters in ({"where": "a=b"}, {"level": "error", "contains": "a"}):
-            if build in releases(since="0.5.0"):
-                found = call("s", **filters)
-                assert not (found.total if call == log.count else getattr(found, "records", found))
-                continue
-            with pytest.raises(Refused) as refused:  # rather than return unfiltered records
-                call("s", **filters)
-            assert build != LEVEL_6 or "nodes of 0.5.0" in refused.value.__notes__[0]
+            found = call("s", **filters)
+            assert not (found.total if call == log.count else getattr(found, "records", found))
 
     lease = log.lease("g", "s")
     assert log.commit_offset("g", "s", 0, lease=lease).lag == 1
@@ -64,22 +54,20 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Release)
     assert [group.name for group in log.groups("g*")] == ["g"]
     assert log.groups("other") == []
 
-    if build != LEVEL_1:  # 0.1.0 has no jobs and no tokens
-        with log.work("s", group="w") as worker, next(worker) as job:
-            assert job.record.offset in [each.offset for each in log.jobs("s", "w")]
-        assert log.create_token("t", "read", bytes_per_s=1000)
-        assert [(each.bytes_per_s, each.requests_per_s) for each in log.tokens()] == [(1000, None)]
+    with log.work("s", group="w") as worker, next(worker) as job:
+        assert job.record.offset in [each.offset for each in log.jobs("s", "w")]
+    assert log.create_token("t", "read", bytes_per_s=1000)
+    assert [(each.bytes_per_s, each.requests_per_s) for each in log.tokens()] == [(1000, None)]
     assert log.trim("s", 1) == 1
 
     log.create_stream("orders")
     log.create_index("orders", "id", "value:/id")
     log.produce("orders", ['{"id": "7"}', '{"id": 8}'])
-    for taken in ("7",) if build == LEVEL_1 else ("7", "8"):
+    for taken in ("7", "8"):
         with pytest.raises(ConditionFailed):
             log.produce("orders", "{}", only_if=NoMatch("id", taken, -1))
     log.produce("orders", "{}", only_if=NoMatch("id", "9", -1))
 
-    # Nodes before 0.4.0 do not filter by time, so the client does.
     log.create_stream("timed")
     log.produce("timed", [Record(b"", b"\xff", timestamp=ms) for ms in (1, 9, 2, 5, 1, 3)])
     for order, step in (("asc", 1), ("desc", -1)):
@@ -87,3 +75,6 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Release)
             options = {"from_time": 2, "to_time": 9, "order": order, "key": key}
             found = log.read_iter("timed", page_records=1, **options)
             assert [record.offset for record in found] == [2, 3, 5][::step]
+    assert log.get("timed", b"\xff").offset == 5
+    log.produce("timed", "a", idempotency_key="a/../b")
+    assert log.idempotency_receipt("timed", "a/../b").first_offset == 6

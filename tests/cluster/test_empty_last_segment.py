@@ -20,11 +20,12 @@ from data_folders import level_6
 
 from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import RELEASE_0_5, command_of
+from support.builds import command_of
 from support.command import cute_here
 from support.extent import beyond_sample
 from support.kafka import kafka
 from support.processes import PATIENT
+from support.releases import RELEASES
 from support.waiting import DEADLINE_S, until
 
 from .test_rolling_upgrade import SMALL_LOG
@@ -35,7 +36,7 @@ EXPECTED = {"idle": [b"new"], "trimmed": [], "large": level_6.LARGE}
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     cluster = ProcessCluster(tmp_path, settings=(*SMALL_LOG, *PATIENT, "--compaction-period=100ms"))
-    cluster.sites["n1"] = replace(cluster.sites["n1"], prefix=command_of(RELEASE_0_5))
+    cluster.sites["n1"] = replace(cluster.sites["n1"], prefix=command_of(RELEASES[-1]))
     cluster.start()
     yield cluster
     cluster.stop()

@@ -37,7 +37,7 @@ async def test_a_malformed_append_creates_nothing(cute_cluster: CuteCluster) -> 
     url = cute_cluster.urls[0]
     assert (await post(url, "orders/records?create=1", key_b64="!"))["status"] == 400
     in_seconds = await post(url, "orders/records?create=1", timestamp=1_800_000_000)
-    assert in_seconds["field"] == "timestamp"
+    assert in_seconds["field"] == "records[0].timestamp"
     assert (await post(url, "_orders/records?create=1"))["status"] in (400, 403)
     assert (await post(url, "orders/records"))["code"] == "unknown_stream"
 

@@ -13,11 +13,10 @@ import pytest
 from cute_logger import Client
 from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import RELEASE_0_8, command_of
-from support.extent import beyond_sample
+from support.builds import command_of
 from support.nginx import documented, nginx
 from support.processes import PATIENT
-from support.releases import Release
+from support.releases import BY_VERSION, NEWEST
 from support.served_reads import served_reads
 from support.waiting import until
 
@@ -89,10 +88,10 @@ async def test_child_of_a_fork(shared_cluster) -> None:
     assert served[leader] < served.total()
 
 
-@pytest.mark.parametrize("release", [beyond_sample(RELEASE_0_8)])
-async def test_released_nodes_and_a_new_learner(release: Release, tmp_path: Path) -> None:
+@pytest.mark.beyond_sample
+async def test_released_nodes_and_a_new_learner(tmp_path: Path) -> None:
     voters = ["n1", "n2", "n3"]
-    sites = {name: Site("127.0.0.1", tmp_path, command_of(release)) for name in voters}
+    sites = {name: Site("127.0.0.1", tmp_path, command_of(BY_VERSION[NEWEST])) for name in voters}
     cluster = ProcessCluster(tmp_path, 4, PATIENT, sites)
     cluster.initial_members = voters
     cluster.start(*voters)

@@ -149,7 +149,6 @@ def test_libraries_that_functions_import_are_preloaded() -> None:
     assert {*preload.MODULES} <= files.keys()
     own = (Path(file) for name, file in files.items() if name.startswith("cute_logger."))
     missing = {name for file in own for name in imported_by_functions(file)} - files.keys()
-    missing -= {"backports", "compression"}  # each version of Python has zstd in one of them
     assert {name for name in missing if not name.startswith(OFF_THE_LOOP)} == set()
 
 

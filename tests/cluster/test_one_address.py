@@ -10,29 +10,29 @@ from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.waiting import DEADLINE_S
 
-Follow = Callable[[AsyncClient], AsyncGenerator[bytes, None]]
+Follow = Callable[[AsyncClient], AsyncGenerator[bytes]]
 
 
-async def tail(log: AsyncClient) -> AsyncGenerator[bytes, None]:
+async def tail(log: AsyncClient) -> AsyncGenerator[bytes]:
     async with aclosing(log.tail("s", 0)) as records:
         async for record in records:
             yield record.value
 
 
-async def consume(log: AsyncClient) -> AsyncGenerator[bytes, None]:
+async def consume(log: AsyncClient) -> AsyncGenerator[bytes]:
     async with log.consume("s", group="c") as records:
         async for record in records:
             yield record.value
 
 
-async def work(log: AsyncClient) -> AsyncGenerator[bytes, None]:
+async def work(log: AsyncClient) -> AsyncGenerator[bytes]:
     async with log.work("s", group="w") as jobs:
         async for job in jobs:
             with job:
                 yield job.record.value
 
 
-async def poll(log: AsyncClient) -> AsyncGenerator[bytes, None]:
+async def poll(log: AsyncClient) -> AsyncGenerator[bytes]:
     offset = 0
     while True:
         for record in await log.read("s", offset, wait_ms=1000):
@@ -40,7 +40,7 @@ async def poll(log: AsyncClient) -> AsyncGenerator[bytes, None]:
             offset += 1
 
 
-async def append(log: AsyncClient) -> AsyncGenerator[bytes, None]:
+async def append(log: AsyncClient) -> AsyncGenerator[bytes]:
     while True:
         yield b"%d" % (await log.produce("others", b"x")).first_offset
 

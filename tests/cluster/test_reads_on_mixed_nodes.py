@@ -1,4 +1,4 @@
-"""Linearizable reads work between this build and 0.14.0, which confirms them only in a round."""
+"""Linearizable reads work between this build and the newest release."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.processes import PATIENT, http
-from support.releases import BY_VERSION
+from support.releases import BY_VERSION, NEWEST
 from support.waiting import DEADLINE_S
 
 OLD, NEW, THIRD = "n1", "n2", "n3"
@@ -39,9 +39,9 @@ async def check_reads(cluster: ProcessCluster, leader: str, readers: list[str]) 
             assert ends == [receipt.last_offset] * len(readers)
 
 
-@pytest.mark.parametrize("leader", [OLD, NEW], ids=["0.14.0 leads", "0.14.0 follows"])
+@pytest.mark.parametrize("leader", [OLD, NEW], ids=["release leads", "release follows"])
 async def test_every_node_reads_all_acknowledged_appends(tmp_path: Path, leader: str) -> None:
-    sites = {OLD: Site("127.0.0.1", tmp_path, command_of(BY_VERSION["0.14.0"]))}
+    sites = {OLD: Site("127.0.0.1", tmp_path, command_of(BY_VERSION[NEWEST]))}
     cluster = ProcessCluster(tmp_path, settings=PATIENT, sites=sites)
     cluster.start()
     try:

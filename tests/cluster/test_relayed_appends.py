@@ -1,4 +1,4 @@
-"""An append through a follower gets what it gets at the leader: beside 0.6.0, and in bursts."""
+"""An append through a follower gets what it gets at the leader: beside a release, and in bursts."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ import pytest
 from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support import door
-from support.builds import RELEASE_0_6, command_of
+from support.builds import command_of
 from support.extent import extent
 from support.processes import PATIENT, http
+from support.releases import BY_VERSION, NEWEST
 from support.seeds import seeds
 from support.waiting import DEADLINE_S, until
 
@@ -163,7 +164,7 @@ async def make_leader(cluster: ProcessCluster, node: str) -> None:
 async def test_same_appends_get_the_same_responses_at_every_node(tmp_path: Path, seed: int) -> None:
     (root := tmp_path / "root").touch(0o600)
     root.write_text(ROOT)
-    sites = {"n3": Site("127.0.0.1", tmp_path, command_of(RELEASE_0_6))}
+    sites = {"n3": Site("127.0.0.1", tmp_path, command_of(BY_VERSION[NEWEST]))}
     cluster = ProcessCluster(tmp_path, 3, (*PATIENT, f"--root-token-file={root}"), sites)
     cluster.variables["CUTE_TOKEN"] = ROOT
     cluster.start()

@@ -1,4 +1,4 @@
-"""A release's long-running and scheduled commands keep working while the cluster is upgraded.
+"""The newest release's long-running and scheduled commands keep working during an upgrade.
 
 They run on other machines, so nobody upgrades them with the nodes, and the level rises by itself.
 """
@@ -17,8 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from cute_logger.client import AsyncClient
 from cute_logger.client.api.backups import BackupCalls
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -32,7 +30,7 @@ from support.builds import (
 from support.command import Finished, cute, cute_here
 from support.log_files import numbered, write
 from support.parquet import rows_in
-from support.releases import Release, release_cases
+from support.releases import BY_VERSION, NEWEST, Release
 from support.waiting import DEADLINE_S, until
 
 from .test_rolling_upgrade import SMALL_LOG
@@ -109,10 +107,9 @@ def connect(nodes: ProcessCluster, *urls: str) -> AsyncClient:
     return AsyncClient([*urls], ca=ca, token=ROOT_TOKEN, timeout=DEADLINE_S)
 
 
-@pytest.mark.parametrize("release", release_cases(since="0.6.0", sample=["0.7.0"]))
-async def test_backups_archive_history_and_shipper_outlive_the_upgrade(
-    tmp_path: Path, release: Release
-) -> None:
+async def test_backups_archive_history_and_shipper_outlive_the_upgrade(tmp_path: Path) -> None:
+    release = BY_VERSION[NEWEST]
+
     class ReleasedCluster(ProcessCluster):
         def __init__(self, folder: Path, *arguments: Any, **options: Any) -> None:
             site = Site("127.0.0.1", folder, command_of(release))

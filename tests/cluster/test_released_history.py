@@ -1,4 +1,7 @@
-"""This build and the releases verify, import and continue each other's history locations."""
+"""This build verifies, imports and continues the history of any release.
+
+The newest release does the same with that of this build.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,13 @@ import pytest
 from data_folders.histories import GROUP, STREAMS, VERSIONS, make, records_of, run_cute
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.partitions import first_partition
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import command_of
+from support.builds import command_of, held_at_level
 from support.data_folders import contents, copied, facts_of
 from support.extent import sampled
 from support.parquet import rows_in
-from support.releases import BY_VERSION, NEWEST
+from support.releases import NEWEST, RELEASES
 
 
 async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> None:
@@ -31,7 +35,7 @@ async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> No
         await node.leader()
         async with AsyncClient(node.urls) as client:
             for partition in expected:
-                receipt = await client.produce(partition, "from the other build")
+                receipt = await client.produce(first_partition(partition), "from the other build")
                 expected[partition] += await records_of(client, partition, receipt.first_offset)
             copy = "history", "copy", ",".join(streams), location, GROUP, server
             done = await run_cute(prefix, *copy, "--trim-older-than=1ms")
@@ -56,16 +60,13 @@ async def test_this_build_continues_the_history_of_a_release(version: str, tmp_p
 
 
 async def test_newest_release_continues_the_history_of_this_build(tmp_path: Path) -> None:
-    kept, facts = await make(tmp_path, ())
-    await check_continues(kept, facts, command_of(BY_VERSION[NEWEST]))
+    release = RELEASES[-1]
+    kept, facts = await make(tmp_path, held_at_level(release.level, tmp_path / "held"))
+    await check_continues(kept, facts, command_of(release))
 
 
-@pytest.mark.parametrize("version", sampled(VERSIONS, [NEWEST]))
-async def test_builds_alternate_on_one_location_with_trims_and_expiry(
-    version: str, tmp_path: Path
-) -> None:
-    """The node is of the release. One of 0.5.0 cannot list the groups of one partition."""
-    old, location = command_of(BY_VERSION[version]), tmp_path / "history"
+async def test_builds_alternate_on_one_location_with_trims_and_expiry(tmp_path: Path) -> None:
+    old, location = command_of(RELEASES[-1]), tmp_path / "history"
     node = ProcessCluster(tmp_path, 1, sites={"n1": Site("127.0.0.1", tmp_path, old)})
     copy = "history", "copy", "*", location, f"--server={node.urls[0]}", "--trim-older-than=1d"
     node.start()
@@ -80,10 +81,9 @@ async def test_builds_alternate_on_one_location_with_trims_and_expiry(
                 done = await run_cute(build, *copy)
                 assert sum(each["trimmed"] for each in done["streams"]) == 4
                 if not build:
-                    await run_cute((), "history", "expire", location, "--older-than=30d")
+                    await run_cute((), "history", "expire", location, "*", "--older-than=30d")
     finally:
         node.stop()
     assert [row.offset for row in rows_in(location, "logs")] == [1, 3, 5, 7]
     listed = await run_cute((), "history", "verify", location)
-    options = ["--expire-after=30d"] if version == "0.5.0" else []
-    assert listed == await run_cute(old, "history", "verify", location, *options)
+    assert listed == await run_cute(old, "history", "verify", location)

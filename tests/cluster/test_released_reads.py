@@ -281,6 +281,9 @@ def paged_read(random: Random, ends: dict[str, int]) -> Read:
     ):
         if random.random() < chance:
             parameters.append((name, value))
+    if stream == "trimmed" and ("order", "desc") in parameters:
+        # The release returns a short page for a removed `until`, which this build refuses.
+        parameters = [each for each in parameters if each[0] != "until"]
     return Read(stream, parameters, random.choice([JSON, JSON, MSGPACK, BATCHES]))
 
 

@@ -215,7 +215,8 @@ async def test_lagging_group_is_diagnosed(ward: Ward) -> None:
 
         await client.commit_offset("billing", "clicks", 0)
         before, after = await click(), await click()
-    assert "billing" in await Runbook("group-lag", ward).do()
+        assert "billing" in await Runbook("group-lag", ward).do()
+        await client.delete_stream("clicks")  # or doctor reports the group in a later test
     check_raised(
         ward.folder, {"CuteGroupLag"}, before, after, hours=5, goes_on="cute_group_lag_max"
     )
@@ -224,7 +225,7 @@ async def test_lagging_group_is_diagnosed(ward: Ward) -> None:
 async def test_group_leaves_a_partition_unread(ward: Ward) -> None:
     async with ward.client() as client:
         await client.create_stream("sales", partitions=2)
-        await client.commit_offset("invoices", "sales", 0)
+        await client.commit_offset("invoices", "sales@0", 0)
         before = await scrape(ward)
         await client.produce("sales@1", "missed")
         after = await scraped(ward, "cute_group_unread_partitions", bool, await ward.leader())

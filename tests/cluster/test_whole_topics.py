@@ -1,4 +1,4 @@
-"""Programs with `partition="all"` write each result once through kills and added partitions."""
+"""Programs on a topic write each result once through kills and added partitions."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def handle(job):
 
 with Client(sys.argv[2], timeout=120) as log:
     if sys.argv[1] == "worker":
-        with log.work("orders", group="worker", partition="all", ttl=3) as jobs:
+        with log.work("orders", group="worker", ttl=3) as jobs:
             jobs.run(handle, threads=3)
     else:
-        with log.consume("orders", group="consumer", partition="all") as orders:
+        with log.consume("orders", group="consumer") as orders:
             while True:
                 if batch := orders.batch(3, timeout=0.1):
                     time.sleep(0.02)
@@ -89,7 +89,7 @@ async def test_each_result_is_written_once(cluster: ProcessCluster) -> None:
             await append(2)
             await asyncio.gather(*(restart_after(kind, len(written) - 60) for kind in KINDS))
             for kind in KINDS:
-                await log.wait_for_jobs("orders", kind, partition="all")
+                await log.wait_for_jobs("orders", kind)
         finally:
             for kind in KINDS:
                 await kill(kind)

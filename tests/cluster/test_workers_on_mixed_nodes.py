@@ -9,15 +9,16 @@ import pytest
 from cute_logger.client import AsyncClient, TxAppend
 from cute_logger.client.transport.http import HttpPool, NoResponse
 from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import RELEASE_0_10, command_of
+from support.builds import command_of
 from support.command import cute_here
 from support.processes import PATIENT
+from support.releases import BY_VERSION, NEWEST
 from support.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    older = Site("127.0.0.1", tmp_path, command_of(RELEASE_0_10))
+    older = Site("127.0.0.1", tmp_path, command_of(BY_VERSION[NEWEST]))
     cluster = ProcessCluster(tmp_path, 3, PATIENT, sites={"n1": older})
     cluster.start()
     yield cluster
@@ -71,8 +72,7 @@ async def test_worker_gets_each_job_in_its_first_attempt(cluster, monkeypatch):
             cluster.start("n3")
             await elect("n3")
             await run_job()
-            await run_job()
-            await until(lambda: not worker._exchange.may_know_polls)
+            await run_job(leader_after_loss="n3")
 
             await elect("n2")
             await run_job()

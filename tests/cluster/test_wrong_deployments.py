@@ -13,7 +13,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.certificates import certified
 from support.command import cute_here, start_cute
 from support.doctor import ignoring_latency
-from support.processes import http
+from support.processes import http, prepare_to_grow
 from support.waiting import DEADLINE_S, until
 
 from .test_doctor import finds
@@ -58,6 +58,7 @@ async def test_http_ports_in_the_cluster_list_are_named(pair: Deployment) -> Non
 async def test_node_that_never_joined_is_a_finding_until_it_is_added(pair: Deployment) -> None:
     pair.initial_members = ["n1"]
     pair.start("n1")
+    await prepare_to_grow(pair)
     pair.initial_members = ["n1", "n2"]
     pair.start("n2")
     reason = (await finds(pair, 1, "not_a_member"))["findings"][0]["reason"]
@@ -86,7 +87,9 @@ async def test_removed_node_is_told_to_stop(pair: Deployment) -> None:
 
 async def test_adding_a_node_by_its_http_port_says_why_it_waits(pair: Deployment) -> None:
     pair.initial_members = ["n1"]
-    pair.start()
+    pair.start("n1")
+    await prepare_to_grow(pair)
+    pair.start("n2")
     await pair.doctor_says("n2 is not a member of the cluster of n1")
     words = "cluster", "add", "n2", f"127.0.0.1:{pair.http['n2']}", "--timeout=600"
     adding = await start_cute(*words, "--server", pair.url("n1"))

@@ -85,9 +85,10 @@ def test_rare_or_brief_throttling_is_no_note(harmless: dict[str, Any]) -> None:
     assert assessed(n2=THROTTLED | harmless).notes == []
 
 
-def test_throttling_is_noted_although_the_leader_is_too_old_to_pass_it_on() -> None:
+def test_throttling_of_a_node_that_is_cut_off_is_noted_from_its_own_status() -> None:
     nodes = [NodeInfo(name, None, None, "voter", "", 9, True, 0) for name in ("n1", "n2", "n3")]
-    leaders = ClusterInfo("c", "n1", "n1", 1, 9, 9, 7, nodes)
+    cut_off = replace(nodes[1], connected=False)
+    leaders = ClusterInfo("c", "n1", "n1", 1, 9, 9, 10, [nodes[0], cut_off, nodes[2]])
     own = replace(leaders, node="n2", nodes=[nodes[0], replace(nodes[1], **THROTTLED), nodes[2]])
     assert [(note.code, note.node) for note in assess(leaders, 0, [own]).notes] == [
         ("cpu_throttled", "n2")

@@ -1,7 +1,8 @@
 """Record the newest release in `support/releases.py`: `make record-release`.
 
 The release's own code writes a data folder, backups, an archive, a history and the positions of
-`cute ship`. Existing data is never replaced, so an interrupted run can be repeated.
+`cute ship`. Existing data is never replaced, so an interrupted run can be repeated. The part of its
+surface that its manual shows replaces the previous release's.
 """
 
 from __future__ import annotations
@@ -14,10 +15,10 @@ from tempfile import TemporaryDirectory
 
 from support.builds import command_of
 from support.data_folders import commit, is_committed
-from support.released_changes import begin_changes
-from support.releases import NO_HISTORY, RELEASES, Release, has_history
+from support.releases import NO_HISTORY, RELEASES, Release, has_history, unpack
+from support.surface import released
 from support.surface.builds import facts_of
-from support.surface.released import add_release
+from support.surface.manual import Manual
 
 from . import archives, backups, histories, level_7, positions
 
@@ -42,18 +43,18 @@ async def record(name: str, make: Callable[[Path], Awaitable[tuple[Path, object]
 
 
 def record_surface(release: Release) -> None:
-    with TemporaryDirectory() as scratch:
-        add_release(release.version, facts_of(Path(scratch), command_of(release)))
+    with TemporaryDirectory() as data, TemporaryDirectory() as pages:
+        unpack(release, Path(pages), "*.md", "docs/*.json")
+        released.record(facts_of(Path(data), command_of(release)), Manual(Path(pages)))
     sys.stdout.write(f"surface of {release}: recorded\n")
 
 
 def main() -> None:
     if not has_history():
         sys.exit(f"recording a release {NO_HISTORY}")
-    previous, newest = RELEASES[-2:]
+    newest = RELEASES[-1]
     record_surface(newest)
     asyncio.run(record_data(newest))
-    begin_changes(previous, newest)
 
 
 if __name__ == "__main__":

@@ -19,10 +19,12 @@ from typing import Any, Final
 from zlib import crc32
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.testing.cluster import CUTE, ProcessCluster
 from support.builds import (
     command_of,
 )
+from support.data_folders import stored_settings
 from support.kafka import kafka
 from support.releases import (
     BY_VERSION,
@@ -53,7 +55,7 @@ async def records_of(client: AsyncClient, stream: str) -> list[list[Any]]:
     """Return each record's offset, timestamp, key, checksum of its value, and headers."""
     return [
         [r.offset, r.timestamp, (r.key or b"").decode(), crc32(r.value or b""), dict(r.headers)]
-        async for r in client.read_iter(stream)
+        async for r in client.read_iter(first_partition(stream))
     ]
 
 
@@ -61,10 +63,10 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
     """Return the node's reported contents, without the system streams."""
     streams = [each for each in await client.streams() if not each.name.startswith("_")]
     return await level_8.facts(client) | {
-        "settings": {each.name: dict(each.config) for each in streams},
+        "settings": {each.name: stored_settings(each.config) for each in streams},
         "records": {each.name: await records_of(client, each.name) for each in streams},
         "groups": {
-            group.name: [[each.stream, each.offset] for each in group.streams]
+            group.name: [[stored_name(each.stream), each.offset] for each in group.streams]
             for group in await client.groups()
         },
         "found": [each.offset async for each in client.search("orders", "by-user", eq="u1")],

@@ -20,8 +20,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient, Record, TxAppend, TxCommit
+from cute_logger.client.partitions import stored_name
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_1, command_of
+from support.data_folders import stored_settings
 
 HERE: Final = Path(__file__).parent
 SETTINGS: Final = (
@@ -72,7 +74,7 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
     return {
         "state": newest,
         "streams": {
-            info.name: [dict(info.config), info.log_start_offset, info.high_watermark]
+            info.name: [stored_settings(info.config), info.log_start_offset, info.high_watermark]
             for info in await client.streams()
         },
         "records": {
@@ -88,7 +90,9 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
             for name in ("orders", "invoices")
         },
         "groups": {
-            group.name: [[each.stream, each.offset, each.committed_at] for each in group.streams]
+            group.name: [
+                [stored_name(each.stream), each.offset, each.committed_at] for each in group.streams
+            ]
             for group in await client.groups()
         },
         "found": [

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.partitions import first_partition
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import variables_of
 from support.command import cute
@@ -38,13 +39,13 @@ ODD: Final = (
     Record(b"", key=b"", timestamp=OLD_MS),
     Record("grüß \0", key=b"\xff", timestamp=OLD_MS + DAY_MS, headers={"ü": "ö"}),
     Record(b"\xfe", timestamp=OLD_MS, header_list=[("hop", "a"), ("hop", b"\xfe"), ("no", None)]),
-    Record(b"after the year 9999", timestamp=2**63 - 1),
+    Record(b"after the year 9999", timestamp=2**63 - 1, offset=0),
 )
 
 
 async def records_of(client: AsyncClient, partition: str, offset: int = 0) -> list[str]:
     """Return the parts of each record that an import keeps, as text."""
-    records = await client.read(partition, offset=offset)
+    records = await client.read(first_partition(partition), offset=offset)
     return [repr((r.key, r.value, r.timestamp, list(r.header_list))) for r in records]
 
 
@@ -62,7 +63,7 @@ async def fill(url: str, location: Path, prefix: tuple[str, ...]) -> dict[str, A
     async with AsyncClient(url) as client:
 
         async def append(partition: str, *new: Record | str) -> None:
-            receipt = await client.produce(partition, list(new))
+            receipt = await client.produce(first_partition(partition), list(new))
             records[partition] += await records_of(client, partition, receipt.first_offset)
 
         for name, partitions in STREAMS.items():

@@ -46,7 +46,7 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
 async def take_digest(client: AsyncClient, url: str, prefix: tuple[str, ...]) -> str:
     """Fill the stream `audit`, and return its digest file from the build that `prefix` selects."""
     await client.create_stream("audit", partitions=2)
-    for partition in ("audit", "audit@1"):
+    for partition in ("audit@0", "audit@1"):
         await client.produce(partition, [*AUDITED])
     done = await cute("stream", "digest", "audit", CUTE_SERVER=url, **variables_of(prefix))
     assert done.code == 0, done.stderr

@@ -308,6 +308,7 @@ def test_refusals_are_named_until_an_append_succeeds(tmp_path: Path) -> None:
     repeatedly = since(30)
     history.stream("busy", since(0), record_too_large=repeatedly)
     history.stream("expected", quiet, condition_failed=repeatedly, lease_lost=repeatedly)
+    history.stream("topic", quiet, partition_required=repeatedly)
     history.stream("awaited", None, creation_forbidden=repeatedly)
     history.stream("retried", step(30, 100, 101), throttled=once)
     history.stream("created", step(30, None, 1), throttled=once)

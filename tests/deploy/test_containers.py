@@ -21,9 +21,6 @@ from support.machines import ROOT, Machine
 from support.pods import environment_of, image_environment, probe
 from support.waiting import until
 
-# These tests boot this machine's own system, so they run only on its version of Python.
-pytestmark = pytest.mark.interpreter
-
 MANIFESTS = ROOT / "deploy/kubernetes"
 PODS = ("cute-0", "cute-1", "cute-2")
 START_S = 120

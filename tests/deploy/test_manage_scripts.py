@@ -77,9 +77,6 @@ def test_an_update_never_lets_compose_replace_several_nodes(tmp_path: Path) -> N
         ({"reason": "any wording", "is_member": False}, True),
         ({"reason": 'n2 is "down"', "is_member": True}, False),
         ({"reason": "nobody leads", "is_member": None}, False),
-        # Images up to 0.9.0:
-        ({"reason": "there is no n4, only n1, n2, n3"}, True),
-        ({"reason": "n2 is down"}, False),
     ],
 )
 def test_an_update_waits_only_for_members(

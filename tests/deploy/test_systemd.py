@@ -14,9 +14,6 @@ from support.extent import extent
 from support.machines import ROOT, Machine
 from support.waiting import until
 
-# These tests boot this machine's own system, so they run only on its version of Python.
-pytestmark = pytest.mark.interpreter
-
 UNITS = sorted((ROOT / "deploy/systemd").iterdir())
 SETTINGS = """
 id = "n1"

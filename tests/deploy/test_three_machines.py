@@ -23,9 +23,6 @@ from support.extent import IS_WHOLE, extent
 from support.machines import ROOT, Machine
 from support.waiting import until
 
-# These tests boot this machine's own system, so they run only on its version of Python.
-pytestmark = pytest.mark.interpreter
-
 START_S = 180
 """Startup timeout; a busy host boots three machines slowly."""
 PAGES = (

@@ -23,6 +23,7 @@ import pytest
 
 from cute_logger import Record
 from cute_logger.testing import CuteCluster
+from cute_logger.testing.cluster import CUTE
 from support.extent import sampled
 from support.postgres import postgres, programs
 from support.programs import MISSING
@@ -253,3 +254,17 @@ def test_recreated_stream(app: Deployment, first: subprocess.Popen[bytes]) -> No
     app.append(1)
     app.wait_until_exact_or_stopped(app.start())
     assert app.counted() in (10, 26)
+
+
+@pytest.mark.parametrize(
+    "name", sampled([name for name in RECIPES if RECIPES[name].database], ["cursor"])
+)
+def test_restored_stream(app: Deployment, first: subprocess.Popen[bytes]) -> None:
+    kill(first)
+    backup = [*CUTE, "backup"]
+    subprocess.check_call([*backup, "create", "backups"])
+    app.log.delete_stream(app.recipe.stream)
+    subprocess.check_call([*backup, "restore-stream", "backups", app.recipe.stream])
+    app.append(1)
+    app.wait_until_exact_or_stopped(app.start())
+    assert app.counted() == 10

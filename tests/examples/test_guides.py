@@ -144,9 +144,9 @@ def test_each_interface_adds_partitions(cluster: CuteCluster) -> None:
 COPY_SECTION = "docs/reference/topics.md#Copying to another number of partitions"
 
 
-def copy_command(export: str = "cute export 'prices@*'") -> list[str]:
+def copy_command(export: str = "cute export prices") -> list[str]:
     (script,) = re.findall(r"^```bash\n(.*?)^```$", text_of(COPY_SECTION), re.MULTILINE | re.DOTALL)
-    return ["bash", "-c", script.replace("cute export 'prices@*'", export)]
+    return ["bash", "-c", script.replace("cute export prices", export)]
 
 
 @needs_programs("jq")
@@ -164,26 +164,27 @@ def test_copy_leaves_out_the_limits_of_each_partition(cluster: CuteCluster) -> N
 def test_copy_that_lacks_a_record_fails(cluster: CuteCluster) -> None:
     cluster.client().produce("prices", ["a", "b"], create=True)
     with pytest.raises(subprocess.CalledProcessError) as failure:
-        run(cluster, copy_command("cute export 'prices@*' | sed 1d"))
+        run(cluster, copy_command("cute export prices | sed 1d"))
     assert "expected 2 records, got 1" in failure.value.stdout
     assert "copied all" not in failure.value.stdout
 
 
 @needs_programs("jq")
 @pytest.mark.parametrize(
-    "export", ["cute export 'prices@*'", "cute read prices --json --consistency linearizable"]
+    "export", ["cute export prices", "cute read prices --json --consistency linearizable"]
 )
 def test_copy_with_fewer_partitions_keeps_settings_and_newest_values(
     cluster: CuteCluster, export: str
 ) -> None:
     log = cluster.client()
-    log.create_stream("prices", {"cleanup.policy": "compact"}, partitions=2)
+    log.create_stream("prices", partitions=2)
     newest = {b"k%d" % number: None if number % 2 else b"new" for number in range(30)}
     before = {key: log.partition("prices", key) for key in newest}
     for key in newest:
         log.produce(before[key], Record(b"old", key))
     log.alter_stream("prices", partitions=3)
-    after = {key: log.partition("prices", key) for key in newest}
+    log.alter_stream("prices", {"cleanup.policy": "compact"})
+    after = {key: log.partition("prices", key, partitioner="murmur2") for key in newest}
     for key, value in newest.items():
         log.produce(after[key], Record(value, key))
     assert {newest[key] for key in newest if after[key] < before[key]} == {None, b"new"}
@@ -274,6 +275,7 @@ def test_python_examples_print_the_documented_output(cluster: CuteCluster) -> No
         "1 10000\n",
         "somebody was faster, at offset 1\n",
         "",
+        "guests@2 0 b'ann'\nguests@0 0 b'bob'\nguests@1 0 b'cy'\n",
         "",
         "b'/home'\n",
     ]

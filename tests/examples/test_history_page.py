@@ -69,11 +69,12 @@ async def test_commands_and_queries(engines: str, tmp_path: Path) -> None:
     ):
         levels = [(400, "ERROR"), (300, "ERROR"), (300, "INFO"), (2, "ERROR"), (2, "ERROR")]
         lines = [Record.with_json({"level": b}, timestamp=NOW_MS - a * DAY_MS) for a, b in levels]
-        odd = [Record("not JSON"), Record(b"\xff"), Record(None), Record("", timestamp=2**63 - 1)]
+        far = Record("", timestamp=2**63 - 1, offset=0)
+        odd = [Record("not JSON"), Record(b"\xff"), Record(None), far]
         await log.produce("logs", lines + odd, create=True)
         await log.create_stream("orders", partitions=2)
-        await log.produce("orders", "pear", key="alice", timestamp="2026-01-15T00:00Z")
-        await log.produce("orders", "plum", key="alice")
+        await log.produce("orders@0", "pear", key="alice", timestamp="2026-01-15T00:00Z")
+        await log.produce("orders@0", "plum", key="alice")
         await log.produce("orders@1", "fig", key="bob")
         for name in NAMES:
             await log.produce(name, "x", create=True)
@@ -85,7 +86,7 @@ async def test_commands_and_queries(engines: str, tmp_path: Path) -> None:
             if line not in (export, expire):
                 await cute(line, shown)
         assert [each.value for each in await log.read("replay")] == [b"pear"]
-        await log.produce("orders", "new", key="alice")
+        await log.produce("orders@0", "new", key="alice")
         await log.produce("orders@1", "new", key="bob")
         await cute(export)
     days = [f"{datetime.fromtimestamp(NOW_MS / 1000 - n * 86_400, UTC):%F}" for n in (300, 2)]

@@ -95,6 +95,7 @@ async def test_each_start_leaves_one_open_letter_to_resend(nodes, log, tmp_path:
         assert await states(log, "mails.dead") == {start: "open"}
         done = await cute("group", "resend", "mails.dead", **variables)
         assert done.stdout.decode() == f"mails.dead {start} is at offset {end} of mails\n"
+        await log.commit_offset("senders", "mails", end + 1)  # or its removal would be a gap
         await log.trim("mails", end + 1)
         await log.trim("mails.dead", start + 1)
     assert output.read_text() == "a mail to ann@example.org\n" * 2

@@ -130,7 +130,7 @@ def test_moving_guide_moves_a_group_to_the_end(cute_cluster: CuteCluster) -> Non
     program = program.replace("billing", "moved")  # an earlier test's member may still be in it
     subprocess.run([sys.executable, "-P", "-c", program], timeout=DEADLINE_S, check=True)
     offsets = {each.stream: each.offset for each in log.group("moved").streams}
-    assert offsets == {"orders": 2, "orders@1": 1}
+    assert offsets == {"orders@0": 2, "orders@1": 1}
 
 
 def test_tested_clients_are_those_of_the_campaign() -> None:

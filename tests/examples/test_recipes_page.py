@@ -12,7 +12,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 
@@ -168,11 +168,28 @@ def test_sqlite_counts_each_record_once(log: Client, page: Programs) -> None:
         log.trim("orders", receipt.last_offset + 1)
 
 
+def test_sqlite_refuses_a_topic(log: Client, page: Programs, capfd) -> None:
+    (program,) = RECIPES["From a stream into SQLite"]
+    page.grant("write", "orders")
+    log.produce("orders", [*ORDERS])
+    counted = {b"alice": 2, b"bob": 1}
+    with page.started(program) as process:
+        until_blocking(lambda: customers(page.folder / "customers.db") == counted)
+        log.alter_stream("orders", partitions=2)
+        log.produce("orders@1", "a plum", key="eve")
+        assert process.wait(DEADLINE_S) == 1
+    assert "PartitionRequired" in capfd.readouterr().err
+    with page.started(program) as process:
+        assert process.wait(DEADLINE_S) == 1
+    assert "PartitionRequired" in capfd.readouterr().err
+    assert customers(page.folder / "customers.db") == counted
+
+
 def customers(path: Path) -> dict[bytes, int]:
     if not path.exists():
         return {}
-    db = sqlite3.connect(path)
-    with suppress(sqlite3.OperationalError):  # its tables are still to be made
+    # The tables may still have to be made.
+    with closing(sqlite3.connect(path)) as db, suppress(sqlite3.OperationalError):
         return dict(db.execute("SELECT * FROM customers"))
     return {}
 
@@ -193,6 +210,11 @@ def test_postgresql_counts_each_record_once_regardless_of_group_offset(
             with page.started(program, variables):
                 until_blocking(lambda: log.committed_offset("customers", "orders") == 4)
             until_blocking(lambda: is_moved_back(log))
+        with page.started(program, variables) as process:
+            until_blocking(lambda: log.committed_offset("customers", "orders") == 4)
+            log.alter_stream("orders", partitions=2)
+            log.produce("orders@1", "a plum", key="eve")
+            assert process.wait(DEADLINE_S) == 1
         with psycopg.connect(host=variables["PGHOST"], user="postgres") as db:
             counted = dict(db.execute("SELECT * FROM customers"))
     assert counted == {b"alice": 2, b"bob": 1}
@@ -240,37 +262,43 @@ def before_and_after_trim(log: Client, page: Programs, program: str) -> Iterator
 
 
 def check_events(log: Client, port: int, server: subprocess.Popen[str]) -> None:
-    first = log.produce("orders", ["two apples", "a\npear"]).first_offset
-    until_blocking(lambda: events(port, -1, 2) == [(first, "two apples"), (first + 1, "a\npear")])
-    assert events(port, first, 1) == [(first + 1, "a\npear")]
+    receipt = log.produce("orders", ["two apples", "a\npear"])
+    first, second = (f"{receipt.stream_id}:{receipt.first_offset + each}" for each in (0, 1))
+    until_blocking(lambda: events(port, None, 2) == [(first, "two apples"), (second, "a\npear")])
+    assert events(port, first, 1) == [(second, "a\npear")]
+    with closing(subscribe(port, f"{receipt.stream_id}0:{receipt.first_offset}")) as connection:
+        assert b"event: replaced" in connection.getresponse().read().splitlines()
     server.send_signal(signal.SIGTERM)
     server.wait(DEADLINE_S)
 
 
-def events(port: int, last: int, count: int) -> list[tuple[int, str]]:
-    """Return the first events after `last`; none if the port is not listening yet."""
+def subscribe(port: int, last_id: str | None) -> http.client.HTTPConnection:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)
+    connection.request("GET", "/orders", headers={"Last-Event-ID": last_id} if last_id else {})
+    return connection
+
+
+def events(port: int, last_id: str | None, count: int) -> list[tuple[str, str]]:
+    """Return the first events after `last_id`; none if the port is not listening yet."""
     try:
-        connection.request("GET", "/orders", headers={"Last-Event-ID": str(last)})
-        answer = connection.getresponse()
-        assert answer.headers.get_content_type() == "text/event-stream"
-        return [*islice(parsed(answer), count)]
+        with closing(subscribe(port, last_id)) as connection:
+            answer = connection.getresponse()
+            assert answer.headers.get_content_type() == "text/event-stream"
+            return [*islice(parsed(answer), count)]
     except ConnectionRefusedError:
         return []
-    finally:
-        connection.close()
 
 
-def parsed(answer: http.client.HTTPResponse) -> Iterator[tuple[int, str]]:
-    number, data = -1, list[str]()
+def parsed(answer: http.client.HTTPResponse) -> Iterator[tuple[str, str]]:
+    event_id, data = "", list[str]()
     for line in answer:
         name, _, text = line.decode().rstrip("\n").partition(": ")
         if name == "id":
-            number = int(text)
+            event_id = text
         elif name == "data":
             data.append(text)
         elif not name and data:
-            yield number, "\n".join(data)
+            yield event_id, "\n".join(data)
             data = []
 
 

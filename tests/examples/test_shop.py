@@ -87,3 +87,17 @@ def test_projection_catches_up_after_a_restore_and_refuses_a_new_stream(
     program = cute_cluster.run(SHOP / "projection.py", cwd=tmp_path)
     assert program.wait() == 1
     assert "the stream of orders was replaced" in program.output
+
+
+def test_projection_stops_when_its_stream_gets_partitions(
+    cute_cluster: CuteCluster, tmp_path: Path
+) -> None:
+    log = cute_cluster.client()
+    log.produce("orders", json=ORDER, create=True)
+    program = cute_cluster.run(SHOP / "projection.py", cwd=tmp_path)
+    until_blocking(lambda: log.committed_offset("totals", "orders") == 1)
+    log.alter_stream("orders", partitions=2)
+    log.produce("orders@1", json=ORDER)
+    assert program.wait() == 1
+    assert "got partitions" in program.output
+    assert totals(tmp_path) == {"ann": 100}

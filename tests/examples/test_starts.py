@@ -6,14 +6,16 @@ import ast
 import asyncio
 import os
 import re
+import sqlite3
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from cute_logger import AsyncClient
+from cute_logger import AsyncClient, StreamExists
 from cute_logger.replication import levels
 from support.command import cute_here
 
@@ -22,6 +24,8 @@ from .test_guides import ROOT, programs
 
 OF_TESTS = {"drill.md", "failover-tests.md", "simulation.md"}
 """Guides whose programs get a new cluster at each start."""
+PLAIN = "courses"
+"""The stream of a program that refuses a topic."""
 
 
 class Started(BaseException):
@@ -54,11 +58,24 @@ def start_of(program: str) -> ast.Module:
     return ast.fix_missing_locations(tree)
 
 
+@contextmanager
+def closing_databases() -> Iterator[None]:
+    """Close the databases that the block opens, as the end of a program's process would."""
+    connect = sqlite3.connect
+    with ExitStack() as opened, pytest.MonkeyPatch.context() as patches:
+
+        def connect_until_the_end(*arguments, **options) -> sqlite3.Connection:
+            return opened.enter_context(closing(connect(*arguments, **options)))
+
+        patches.setattr(sqlite3, "connect", connect_until_the_end)
+        yield
+
+
 def start_all(node: Node) -> None:
     address = node.config.http_url.removeprefix("http://")
     for page, program in first_programs().items():
         local = re.sub(r"(localhost|127\.0\.0\.1):810\d", address, program)
-        with suppress(Started):
+        with closing_databases(), suppress(Started):
             exec(
                 compile(start_of(local), page, "exec"), {"__name__": "__main__", "Started": Started}
             )
@@ -93,11 +110,12 @@ async def test_first_programs_start_after_each_routine_operation(
 
         for each in topics:
             count = len(each.partitions or [each.name]) + 2
-            await node.replica.writes.add_partitions(each.name, count, timeout_s=60)
+            if each.name != PLAIN:
+                await node.replica.writes.add_partitions(each.name, count, timeout_s=60)
         await asyncio.to_thread(start_all, node)
 
         for name in mutable:
-            await log.trim(name, 1)
+            await log.trim(f"{name}@0", 1)
         await asyncio.to_thread(start_all, node)
 
         await cute("backup", "create", "backups")
@@ -117,3 +135,7 @@ async def test_first_programs_start_after_each_routine_operation(
     ):
         assert {*mutable} <= {each.name for each in await log.streams()}
         await asyncio.to_thread(start_all, node)
+
+        await log.alter_stream(PLAIN, partitions=2)
+        with pytest.raises(StreamExists, match=f"{PLAIN} has 2 partitions, not 1"):
+            await asyncio.to_thread(start_all, node)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -88,16 +89,18 @@ def print(*_):
         time.sleep(0.01)
 LOOPS = "jobs", "letters", "orders"
 """
+BATCH = r"is_exhausted|until_empty=True\) as \w+:\s+\w+\.run\("
 
 
-def test_batches_exit_with_1_after_sigterm(cute_cluster: CuteCluster) -> None:
+def test_batches_fail_after_sigterm(cute_cluster: CuteCluster) -> None:
     log = cute_cluster.client()
-    batches = [program for program in PROGRAMS if "is_exhausted" in program]
+    batches = [program for program in PROGRAMS if re.search(BATCH, program)]
     assert len(batches) == 3
     for program in batches:
         (stream,) = re.findall(r'create_stream\("([\w.]+)"', program)
         headers = {"cute-stream": "mails", "cute-group": "senders"}
         log.produce(stream, "job", headers=headers, create=True)
-        for prelude, code in (STOP_AT_PRINT, 1), ("", 0):
+        failure = 1 if "is_exhausted" in program else 128 + signal.SIGTERM
+        for prelude, code in (STOP_AT_PRINT, failure), ("", 0):
             with started(cute_cluster, prelude + program) as process:
                 assert process.wait(DEADLINE_S) == code, program

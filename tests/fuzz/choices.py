@@ -7,12 +7,10 @@ bytes, so that mutating the input mutates the structure that is built from it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
-
-T = TypeVar("T")
 
 _EDGES = (0, 1, 2**31 - 1, 2**31, 2**32 - 1, 2**32, 2**63 - 1, 2**63, 2**64 - 1, -1, -(2**63))
 _NESTED_MAX = 6
@@ -46,7 +44,7 @@ class Choices:
     def flag(self) -> bool:
         return self.below(2) == 1
 
-    def pick(self, options: Sequence[T]) -> T:
+    def pick[T](self, options: Sequence[T]) -> T:
         return options[self.below(len(options))]
 
     def number(self) -> int:

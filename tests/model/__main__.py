@@ -38,7 +38,7 @@ def main() -> int:
         folder = Path(tempfile.mkdtemp(prefix=f"cute-model-{seed}-"))
         try:
             run = asyncio.run(play(seed, folder, options.steps))
-        except (Exception, pytest.fail.Exception):
+        except Exception, pytest.fail.Exception:
             print(f"seed {seed}: FAILED\n{traceback.format_exc()}", flush=True)
             failed.append(seed)
             continue

@@ -51,6 +51,7 @@ def client_of(run: Run, node: str) -> AsyncClient:
     url = run.cluster.url(node)
     client = AsyncClient(url, timeout=DEADLINE_S / 2)
     client._caller._endpoints._add_endpoint = lambda url: None
+    client._partial.skips_gaps = True  # `trimmed_ranges` checks the refusals
     return client
 
 
@@ -90,9 +91,9 @@ async def _pages_of(log: AsyncClient, partition: Partition) -> list:
             continue
         pages = pages or [await log.read_page(partition.name, consistency="linearizable")]
         before, start = start, pages[0].log_start_offset
-        # A read begins at the old start, and reports the new one if a compaction commits meanwhile.
+        # A read begins at the old start, and reports the new one if a removal commits meanwhile.
         # The node's files still have the records between them. Twice at one start, it is a fault.
-        is_overtaken = partition.compacts and any(each.offset < start for each in flattened(pages))
+        is_overtaken = any(each.offset < start for each in flattened(pages))
         if start == pages[-1].log_start_offset and (start == before or not is_overtaken):
             return pages
 

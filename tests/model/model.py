@@ -94,13 +94,16 @@ class Entry:
 
 @dataclass(eq=False)
 class Partition:
-    name: str
+    stored: str
+    """The name in listings and files; that of a first partition has no `@0`."""
     config: dict[str, Any]
     """The settings that differ from the defaults, shared by the partitions of a topic."""
     created_after: int
     """A Raft index below all its records, and above those of any earlier stream with its name."""
     entries: list[Entry] = field(default_factory=list)
     """All records that were ever appended, by offset."""
+    first: int = 0
+    """The offset below which it never had records, because it was restored without them."""
     start: int = 0
     """The offset below which records are certainly gone."""
     may_start: int = 0
@@ -118,6 +121,13 @@ class Partition:
     """True if compaction was ever on, as of `allow_removals`."""
     digest: StreamDigest | None = None
     """The topic's latest digest; only in its first partition."""
+    in_topic: bool = False
+    """True if its stream has other partitions."""
+
+    @property
+    def name(self) -> str:
+        """The name in calls and their responses."""
+        return f"{self.topic}@{self.number}" if self.in_topic else self.stored
 
     @property
     def end(self) -> int:
@@ -125,11 +135,11 @@ class Partition:
 
     @property
     def topic(self) -> str:
-        return self.name.partition("@")[0]
+        return self.stored.partition("@")[0]
 
     @property
     def number(self) -> int:
-        return int(self.name.partition("@")[2] or 0)
+        return int(self.stored.partition("@")[2] or 0)
 
     @property
     def compacts(self) -> bool:
@@ -217,17 +227,24 @@ class Model:
     def topic(self, name: str) -> list[Partition]:
         return [each for each in self.partitions if each.topic == name]
 
+    def name_of(self, partition: Partition) -> str:
+        """Return the name that calls and responses have for a partition, unlike stored data."""
+        is_topic = len(self.topic(partition.topic)) > 1
+        return f"{partition.topic}@{partition.number}" if is_topic else partition.topic
+
     def is_recreated(self, partition: Partition) -> bool:
         """Return whether a deleted stream had this name.
 
         If so, a producer that loses a response cannot tell which of the two streams got its batch.
         """
-        return any(each.is_deleted and each.name == partition.name for each in self.history)
+        return any(each.is_deleted and each.stored == partition.stored for each in self.history)
 
     def add_partitions(self, topic: str, count: int, config: dict[str, Any], after: int) -> None:
         """Extend a new or existing topic to `count` partitions."""
         for number in range(len(self.topic(topic)), count):
             self.history.append(Partition(f"{topic}@{number}" if number else topic, config, after))
+        for partition in self.topic(topic):
+            partition.in_topic = count > 1
 
     def write(
         self,
@@ -247,7 +264,7 @@ class Model:
     def acknowledge(self, partition: Partition, contents: Sequence[Content], receipt: Any) -> None:
         """Check the receipt of an append, and append its records."""
         got = (receipt.stream, receipt.first_offset, receipt.count)
-        expect("receipt", got, (partition.name, partition.end, len(contents)))
+        expect("receipt", got, (self.name_of(partition), partition.end, len(contents)))
         self.write(each_to(partition, contents), receipt.index, receipt.timestamp)
 
 

@@ -17,6 +17,7 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 from cute_logger.client import AsyncClient, OutcomeUnknown
+from cute_logger.replication.engine.rollbacks import ROLLED_BACK
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
 
@@ -29,6 +30,8 @@ SETTINGS = (
     *("--retention-period=100ms", "--compaction-period=100ms", "--cache-bytes=1MiB"),
     *("--wal-segment-bytes=1MiB", "--checkpoint-bytes=1MiB", "--kafka-session-timeout=30m"),
 )
+SUBSCRIBERS = "followers"
+"""The Kafka group that subscribes to all topics."""
 ALARMING = re.compile(r"Traceback| ERROR | CRITICAL |damage")
 """Log lines that no run may cause, because runs do not damage the nodes' files."""
 DELETED_LOG = re.compile(r"write-ahead log (were deleted|is damaged.*the segment is missing)")
@@ -122,15 +125,28 @@ class Run:
         await self.log.create_stream(topic, config, partitions=partitions)
         self.model.add_partitions(topic, partitions, config, after)
 
+    async def note_added_partitions(self, topic: str, count: int, after: int) -> None:
+        """Add the partitions to the model, with the indexes and groups of all old ones."""
+        old = self.model.topic(topic)
+        self.model.add_partitions(topic, count, old[0].config, after)
+        indexes = set.intersection(*(set(each.indexes.items()) for each in old))
+        groups = set.intersection(*(set(each.offsets) for each in old))
+        for new in self.model.topic(topic)[len(old) :]:
+            new.indexes = dict(sorted(indexes))
+            new.offsets = dict.fromkeys(sorted(groups), 0)
+            # The model does not know whether a Kafka group's members have timed out.
+            if await self.log.committed_offset(SUBSCRIBERS, new.name) is not None:
+                new.offsets[SUBSCRIBERS] = 0
+
     async def append(self, partition: Partition, contents: list[Content], **options: Any) -> Any:
-        records = [content.record() for content in contents]
+        name, records = self.model.name_of(partition), [content.record() for content in contents]
         try:
-            receipt = await self.log.produce(partition.name, records, **options)
+            receipt = await self.log.produce(name, records, **options)
         except OutcomeUnknown:
             if not self.model.is_recreated(partition):
                 raise
             # It was not written here, or the next receipt has the wrong offset.
-            receipt = await self.log.produce(partition.name, records, **options)
+            receipt = await self.log.produce(name, records, **options)
         self.model.acknowledge(partition, contents, receipt)
         return receipt
 
@@ -183,6 +199,9 @@ class Run:
             alarms = [line for line in alarms if not DELETED_LOG.search(line)]
         if self.counts["harm_location"]:  # `backup verify` reports that damage to the nodes
             alarms = [line for line in alarms if "backup_damaged" not in line]
+        rollbacks = [line for line in alarms if ROLLED_BACK in line]
+        if len(rollbacks) <= self.counts["roll_back_one_disk"]:  # any further one is a false alarm
+            alarms = [line for line in alarms if ROLLED_BACK not in line]
         require(not alarms, "nodes logged:\n" + "\n".join(alarms[:10]))
 
     async def abandon(self, error: BaseException) -> None:

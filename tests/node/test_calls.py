@@ -34,7 +34,7 @@ RECORDS_PATH = "/v1/streams/orders/records"
 BY_HTTP_MAX = [
     (RECORDS_PATH, 1, 95),
     (RECORDS_PATH, 50, 122),
-    ("/v1/streams/orders/keys/k", 1, 84),
+    ("/v1/streams/orders/keys/k?consistency=local", 1, 84),
 ]
 """Tuples of path, concurrent requests and call limit. The limit covers `node/` and aiohttp, or all
 layers if there are many requests."""
@@ -135,7 +135,9 @@ async def test_a_small_read_takes_few_calls(node, limit, calls_max) -> None:
     for attempt in range(10):
         with Calls(*OURS, "aiohttp", "urllib") as calls:
             for offset, (_, writer) in enumerate(ends):
-                query = f"offset={offset}&limit={limit}&max_bytes={10**6 + attempt}"
+                query = (
+                    f"offset={offset}&limit={limit}&max_bytes={10**6 + attempt}&consistency=local"
+                )
                 writer.write(f"GET {RECORDS_PATH}?{query} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
             responses = [await reader.read(1 << 16) for reader, _ in ends]
         assert all(each.count(b'"offset"') == limit for each in responses)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.commands.health import survey
-from cute_logger.node.http import forward, request
+from cute_logger.node.http import forward
 from cute_logger.node.requests.reads import freshness
 from cute_logger.replication.errors import NotReady
 from cute_logger.storage.folder.node_mark import Succession
@@ -26,7 +26,6 @@ def root_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> str:
     """The root token's file. Also lengthens timeouts, so that any wait would outlast the test."""
     for name in ("_START_S", "_SECOND_CHECK_S", "_DOUBT_S", "LEVEL_TIMEOUT_S"):
         monkeypatch.setattr(freshness, name, 10 * DEADLINE_S)
-    monkeypatch.setattr(request, "LEVEL_TIMEOUT_S", 10 * DEADLINE_S)
     monkeypatch.setattr(forward, "LEADER_WAIT_S", 10 * DEADLINE_S)
     (tmp_path / "root").write_text("the-root-token")
     return str(tmp_path / "root")

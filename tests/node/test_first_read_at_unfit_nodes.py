@@ -31,19 +31,24 @@ async def unfit(fault: Fault, log: AsyncClient, http: aiohttp.ClientSession) -> 
     return fault.urls[0]
 
 
-async def test_first_reads_go_to_a_better_node(unfit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("level", ["local", "linearizable"])
+async def test_first_reads_go_to_a_better_node(
+    unfit: str, level: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(leader_watch, "SEARCH_S", DEADLINE_S)
     monkeypatch.setattr(caller, "FITTER_S", DEADLINE_S)
     async with AsyncClient(unfit, timeout=2 * DEADLINE_S) as client:
-        records, newest = await asyncio.gather(client.read("s"), client.get("s", "k"))
+        records, newest = await asyncio.gather(
+            client.read("s", consistency=level), client.get("s", "k", consistency=level)
+        )
     assert (len(records), newest.value) == (2, b"new")
 
     def read_blocking() -> int:
         with Client(unfit, timeout=2 * DEADLINE_S) as blocking:
-            return len(blocking.read("s"))
+            return len(blocking.read("s", consistency=level))
 
     assert await asyncio.to_thread(read_blocking) == 2
-    done = await cute_here("read", "s", "--server", unfit)
+    done = await cute_here("read", "s", "--consistency", level, "--server", unfit)
     assert (done.stdout, done.stderr) == (b"old\nnew\n", "")
 
 
@@ -57,7 +62,7 @@ async def test_command_warns_once_if_it_finds_no_better_node(
         (["count", "s"], b"1\n"),
         (["get", "s", "k"], b"old\n"),
     ):
-        done = await cute_here(*words, "--server", unfit)
+        done = await cute_here(*words, "--consistency", "local", "--server", unfit)
         assert (done.code, done.stdout) == (0, printed)
         assert done.stderr.count(f"the data may be old: {unfit} is not a member") == 1
 
@@ -79,5 +84,5 @@ async def test_client_waits_only_once_for_silent_nodes(
     monkeypatch.setattr(LeaderWatch, "find_fitter", count_search)
     async with AsyncClient(unfit, timeout=DEADLINE_S) as client:
         for _ in range(3):
-            assert len(await client.read("s")) == 1
+            assert len(await client.read("s", consistency="local")) == 1
     assert searches == [unfit]

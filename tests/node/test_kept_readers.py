@@ -100,6 +100,7 @@ async def two_sites(folder: Path, *, keep_readers: bool = True) -> AsyncIterator
         leading(replace(first, http_advertise=far.url)) as voter,
         serving(second) as learner,
     ):
+        await voter.prepare_to_grow()
         await learner.recover()
         await voter.create("orders")
         await voter.append("orders", "old")
@@ -229,6 +230,7 @@ async def test_restarted_learner_is_receiving_during_the_leaders_first_message(
     first = node_config(tmp_path)
     second = node_config(tmp_path, data=str(tmp_path / "n2"), keep_readers=True)
     async with SlowProxy(second.raft) as link, leading(first) as voter:
+        await voter.prepare_to_grow()
         address = link.host, link.port
         second = replace(second, id="n2", cluster={**first.cluster, "n2": address}, join=True)
         async with serving(second) as learner:

@@ -27,7 +27,7 @@ async def described(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[tuple[s
     The group `archive` has a position in each partition of `chat`.
     """
     await node.call("PUT", "/v1/streams/chat", status=201, json={"partitions": PARTITIONS})
-    names = ["chat", *(f"chat@{number}" for number in range(1, PARTITIONS))]
+    names = [f"chat@{number}" for number in range(PARTITIONS)]
     commits = [{"group": "archive", "stream": name, "offset": 0} for name in names]
     await node.call("POST", "/v1/tx", status=200, json={"commits": commits})
     found, describe, iteration = [], groups.describe, 0

@@ -56,6 +56,7 @@ async def warning(node: Any) -> str:
 @pytest.fixture
 async def small(node: Any, joining: Any, tmp_path: Path) -> AsyncIterator[Any]:
     """A node without room for any state, which waits to be added."""
+    await node.prepare_to_grow()
     async with joining(node.config, "n2", tmp_path) as small:
         set_limit(small, FULL)
         yield small

@@ -18,7 +18,6 @@ from cute_logger.node.kafka.protocol.messages import MESSAGES
 from cute_logger.node.requests.budgets import Budget, ResponseBudget
 from cute_logger.node.requests.listings import body, scheduler
 from cute_logger.node.requests.listings.body import ListingBody
-from cute_logger.node.requests.problems import invalid
 from cute_logger.replication.state.positions import Position
 from support.kafka import kafka
 from support.waiting import until
@@ -26,7 +25,11 @@ from support.waiting import until
 pytestmark = pytest.mark.slow
 
 STREAMS = ["orders", "orders-eu", "orders@1", "orders@2", "stock"]
-POSITIONS = {"audit": ["stock"], "billing": STREAMS, "search": ["@orders*", "stock"]}
+POSITIONS = {
+    "audit": ["stock"],
+    "billing": ["orders@0", *STREAMS[1:]],
+    "search": ["@orders*", "stock"],
+}
 
 
 @pytest.fixture
@@ -158,7 +161,6 @@ async def test_listings_take_patterns(shop):
 
 
 async def test_long_queue_of_jobs_is_listed_without_the_global_order(node, tiny_steps):
-    """Feature levels 4 and 5 have jobs, but refuse any use of the global order."""
     await node.create("orders")
     await node.append("orders", "a", "b", "c")
     await node.call("POST", "/v1/groups/g/streams/orders/jobs", status=200, json={"take": 3})
@@ -182,7 +184,7 @@ async def test_limit_keeps_the_first_the_most_recent_or_the_most_lagging(shop):
         listed = await shop.call("GET", f"/v1/streams?{query}", status=200)
         assert ([stream["name"] for stream in listed["streams"]], listed["total"]) == expected
     listed = await shop.call("GET", "/v1/groups?limit=2&contains=bill", status=200)
-    assert (positions_of(listed), listed["total"]) == ({"billing": ["orders", "stock"]}, 5)
+    assert (positions_of(listed), listed["total"]) == ({"billing": ["orders@0", "stock"]}, 5)
     listed = await shop.call("GET", "/v1/indexes?limit=1", status=200)
     assert (len(listed["streams"]), listed["total"]) == (1, 2)
     await shop.refused("GET", "/v1/streams?contains=a", "invalid_request")
@@ -217,9 +219,9 @@ async def test_totals_give_a_topic_one_row_among_groups_and_keep_the_longest_wai
     await shop.append("orders@1", "a", "b")
     await shop.append("stock", *"abcdef")
     listed = await shop.call("GET", "/v1/groups?totals=1", status=200)
-    assert positions_of(listed) == POSITIONS | {"billing": ["orders", "orders-eu", "stock"]}
+    assert positions_of(listed) == POSITIONS | {"billing": ["orders@0", "orders-eu", "stock"]}
     listed = await shop.call("GET", "/v1/groups?totals=1&waits=1&limit=1&contains=bill", status=200)
-    assert (positions_of(listed), listed["total"]) == ({"billing": ["orders"]}, 3)
+    assert (positions_of(listed), listed["total"]) == ({"billing": ["orders@0"]}, 3)
     totals = listed["totals"]["billing/orders"]
     assert (totals["partitions"], totals["lag"]) == (3, 3)
     assert totals["wait_ms"] > listed["groups"][0]["streams"][0]["wait_ms"] == 0
@@ -232,15 +234,12 @@ async def test_totals_measure_only_the_groups_that_contain_the_text(shop, monkey
     assert listed["totals"]["billing/orders"]["wait_ms"] == 0
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_client_filters_only_if_the_node_refuses_to(shop, monkeypatch, is_old):
+async def test_client_sends_its_patterns_to_the_node(shop, monkeypatch):
     read_query = routes.read_query
     unfiltered = []
 
     async def read_like_a_node(request, kind):
         has_filter = bool({"streams", "groups"} & set(request.rel_url.query))
-        if has_filter and is_old:
-            raise invalid("streams", "unknown parameter")
         if not has_filter and request.path in ("/v1/streams", "/v1/groups"):
             unfiltered.append(request.path)
         return await read_query(request, kind)
@@ -249,24 +248,7 @@ async def test_client_filters_only_if_the_node_refuses_to(shop, monkeypatch, is_
     async with AsyncClient(shop.config.http_url) as log:
         assert [each.name for each in await log.streams(["s*", "*-eu"])] == ["orders-eu", "stock"]
         assert [each.name for each in await log.groups("b*")] == ["billing"]
-    assert unfiltered == (["/v1/streams", "/v1/groups"] if is_old else [])
-
-
-async def test_node_that_refuses_unread_still_gets_the_pattern(shop, monkeypatch):
-    read_query = routes.read_query
-    served = []
-
-    async def read_like_an_older_node(request, kind):
-        if "unread" in request.rel_url.query:
-            raise invalid("unread", "unknown parameter")
-        if request.path == "/v1/groups":
-            served.append(request.rel_url.query.get("groups"))
-        return await read_query(request, kind)
-
-    monkeypatch.setattr(routes, "read_query", read_like_an_older_node)
-    async with AsyncClient(shop.config.http_url) as log:
-        assert await log.groups("b*", unread=True) == [await log.group("billing", unread=True)]
-    assert served == ["b*"]
+    assert unfiltered == []
 
 
 async def test_listed_streams_are_those_of_one_moment(shop, tiny_steps):

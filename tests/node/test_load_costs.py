@@ -13,7 +13,7 @@ import pytest
 from cute_logger.client import AsyncClient, NoMatch, Record
 from cute_logger.common.contains import contains_filter
 from cute_logger.replication.runtime import mapped_reads
-from cute_logger.replication.streams.search import record_loader, scan
+from cute_logger.replication.streams.search import key_lookup, record_loader, scan
 from support.background import until_settled
 
 pytestmark = pytest.mark.slow
@@ -104,6 +104,7 @@ async def test_only_a_leader_reads_trees_on_the_loop(node, log, monkeypatch, is_
     await fill(node, log)
     reads, jobs = node.replica.reads, Mock()
     monkeypatch.setattr(reads.searches, "_is_leader", lambda: is_leader)
+    monkeypatch.setattr(key_lookup.KnownSeeks, "store", Mock())  # or only the first `get` seeks
     for name in ("run", "run_together"):
         setattr(jobs, name, Mock(wraps=getattr(reads, name)))
         monkeypatch.setattr(reads, name, getattr(jobs, name))

@@ -5,27 +5,23 @@ from __future__ import annotations
 import asyncio
 import io
 import json
-import logging
 
 import pytest
 from kafka.partitioner.default import murmur2
 
 from cute_logger.client import AsyncClient, UnknownKey
-from cute_logger.client.partitions import _silenced_streams, partition_of
+from cute_logger.common.partitioners import partition_of
 from cute_logger.node.stream_settings import complete_stream_config
-from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute, cute_here, start_cute
 from support.processes import http
 
 pytestmark = pytest.mark.slow
 
-NAMES = ["clicks", "clicks@1", "clicks@2"]
+NAMES = ["clicks@0", "clicks@1", "clicks@2"]
 
 
 @pytest.fixture
 async def clicks(node):
-    _silenced_streams.clear()
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     config = complete_stream_config({})
     await node.replica.writes.create_stream("clicks", config, partitions=3, timeout_s=60)
     for number, name in enumerate(NAMES):
@@ -36,18 +32,6 @@ async def clicks(node):
         path = f"/v1/streams/{name}/records"
         await node.call("POST", path, status=200, json={"records": records})
     return node
-
-
-async def test_caller_that_chooses_partitions_by_key_is_not_warned(clicks, caplog) -> None:
-    async with AsyncClient(clicks.config.http_url) as log:
-        for key in "abcdef":
-            await log.produce(await log.partition("clicks", key), "x", key=key)
-        assert len(await log.read("clicks")) > 2
-    assert "uses only the first" not in caplog.text
-    assert not _silenced_streams
-    async with AsyncClient(clicks.config.http_url) as other:
-        await other.read("clicks")
-    assert "clicks has 3 partitions, but this call uses only the first" in caplog.text
 
 
 async def test_commands_with_a_pattern_do_not_warn_of_partitions(clicks, tmp_path) -> None:
@@ -89,7 +73,7 @@ async def test_deletion_prompt_covers_all_partitions(
     monkeypatch.setattr("cute_logger.commands.cli.streams_command.can_prompt", lambda: True)
     asked = await cute_here("stream", "rm", "clicks", "--server", clicks.config.http_url)
     assert "Permanently delete clicks with 3 partitions and 6 records?" in asked.stderr
-    assert (await clicks.read("clicks"))["high_watermark"] == 2
+    assert (await clicks.read("clicks@0"))["high_watermark"] == 2
 
 
 async def test_key_is_found_in_every_partition(clicks) -> None:
@@ -101,18 +85,17 @@ async def test_key_is_found_in_every_partition(clicks) -> None:
         await clicks.call("POST", path, status=200, json={"records": [record]})
 
     assert "no record has this key" in (await cute("get", "clicks", "c7", *server)).stderr
-    await append("clicks@1", "newest", 9_000)
-    await append("clicks@2", "older", 8_000)
+    await append("clicks@2", "older", 9_000)
+    await append("clicks@1", "newest", 8_000)
     got = await cute("get", "clicks", "c7", "--json", *server)
     assert (json.loads(got.stdout)["stream"], got.stderr) == ("clicks@1", "")
     assert (await cute("get", "clicks@2", "c7", *server)).stdout == b"older\n"
-    await append("clicks", None, 10_000)
+    await append("clicks@0", None, 7_000)
     await append("clicks@2", None, 8_500)
     got = await cute("get", "clicks", "c7", *server)
     assert (got.code, got.stdout, "the key was deleted" in got.stderr) == (1, b"", True)
-    assert "still has an older value in clicks@1;" in got.stderr
-    await append("clicks@1", None, 11_000)
-    assert "older value" not in (await cute("get", "clicks", "c7", *server)).stderr
+    await append("clicks@1", "again", 1_000)
+    assert (await cute("get", "clicks", "c7", *server)).stdout == b"again\n"
 
 
 async def test_offset_is_read_from_the_partitions_that_have_it(clicks) -> None:
@@ -128,55 +111,6 @@ async def test_offset_is_read_from_the_partitions_that_have_it(clicks) -> None:
     refused = await cute("tail", "clicks", "--from", "3", *server)
     assert refused.code == 1
     assert "an offset belongs to one partition: cute tail clicks@1 --from 3" in refused.stderr
-
-
-async def test_http_responses_list_the_other_partitions(clicks) -> None:
-    path = "/v1/streams/clicks"
-    assert (await clicks.call("GET", path, status=200))["partitions"] == NAMES
-    assert (await clicks.read("clicks"))["partitions"] == NAMES
-    trimmed = await clicks.call("POST", f"{path}/trim", status=200, json={"before": 1})
-    assert trimmed == {"log_start_offset": 1, "partitions": NAMES}
-    assert "partitions" not in await clicks.read("clicks@1")
-    async with clicks.http.get(clicks.url(f"{path}/records?offset=99")) as answer:
-        assert answer.headers["Cute-Partitions"] == "3"
-
-
-async def test_token_learns_only_the_partitions_of_its_own_streams(start_node, tmp_path) -> None:
-    root = tmp_path / "root"
-    root.touch(mode=0o600)
-    root.write_text("r" * 40)
-    node = await start_node(root_token_file=str(root))
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
-    async with AsyncClient(node.config.http_url, token=root.read_text()) as log:
-        token = await log.create_token("t", "read", streams=["own"])
-    headers = {"Authorization": f"Bearer {token}"}
-    for stream, expected in ("own", "3"), ("other", None):
-        await node.replica.writes.create_stream(stream, {}, partitions=3, timeout_s=60)
-        url = node.url(f"/v1/streams/{stream}/records")
-        for method in "GET", "POST", "PATCH":
-            async with node.http.request(method, url, headers=headers) as response:
-                assert response.headers.get("Cute-Partitions") == expected, method
-
-
-@pytest.mark.parametrize("way", ["read", "tail", "consume", "produce"])
-async def test_python_client_warns_once_about_other_partitions(
-    clicks, way: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.WARNING)
-    async with AsyncClient([clicks.config.http_url]) as log:
-        for _ in range(2):
-            if way == "read":
-                await log.read("clicks")
-            elif way == "tail":
-                await anext(log.tail("clicks"))
-            elif way == "produce":
-                await log.produce("clicks", "c", key="c7")
-            else:
-                async with log.consume("clicks", group="g") as records:
-                    await anext(aiter(records))
-        (line,) = [each.getMessage() for each in caplog.records]
-        assert line.startswith("clicks has 3 partitions")
-        assert line.endswith("clicks@1 to clicks@2")
 
 
 async def test_key_partitioning_matches_kafka_clients(clicks) -> None:
@@ -228,12 +162,10 @@ async def test_negative_offset_is_reported_as_per_partition(clicks) -> None:
 
 
 @pytest.mark.parametrize("key", ["c7", "c" * 20_000], ids=["short", "long"])
-async def test_get_names_the_partitions_that_it_did_not_search(clicks, key: str) -> None:
+async def test_get_finds_a_key_in_a_later_partition(clicks, key: str) -> None:
     async with AsyncClient(clicks.config.http_url) as log:
         await log.produce("clicks@2", "here", key=key)
-        with pytest.raises(UnknownKey, match="not searched: clicks@1 to clicks@2") as raised:
-            await log.get("clicks", key)
-        assert raised.value.facts["partitions"] == list(NAMES)
+        assert (await log.get("clicks", key)).stream == "clicks@2"
         with pytest.raises(UnknownKey, match=r"no record has this key$"):
             await log.get("clicks@1", key)
 
@@ -254,27 +186,26 @@ async def test_gap_that_ends_a_tail_names_its_partition(clicks) -> None:
     assert "--skip-gaps" in done.stderr
 
 
-async def test_refusal_of_partition_zero_gives_the_right_name(clicks) -> None:
-    url, advice = clicks.config.http_url, "the first partition is named 'clicks'"
+async def test_only_streams_have_a_partition_zero(clicks) -> None:
+    url = clicks.config.http_url
     async with AsyncClient(url) as log:
-        with pytest.raises(ValueError, match=advice):
-            await log.read("clicks@0")
-        with pytest.raises(ValueError, match="letters, digits"):
-            await log.read("clicks@1@0")
+        assert len(await log.read("clicks@0")) == 2
+        for name in "clicks@1@0", "clicks@00":
+            with pytest.raises(ValueError, match="letters, digits"):
+                await log.read(name)
         with pytest.raises(ValueError, match="letters, digits"):
             await log.group("clicks@0")
-    for path, is_advised in (
-        ("streams/clicks@0/records", True),
-        ("streams/clicks@1@0/records", False),
-        ("groups/clicks@0", False),
+    for path, expected in (
+        ("streams/clicks@0/records", 200),
+        ("streams/clicks@1@0/records", 400),
+        ("groups/clicks@0", 400),
     ):
-        status, problem, _ = await http("GET", f"{url}/v1/{path}")
-        assert (status, advice in problem["detail"]) == (400, is_advised), path
+        assert (await http("GET", f"{url}/v1/{path}"))[0] == expected, path
     done = await cute_here("read", "clicks@0", "--server", url)
-    assert (done.code, advice in done.stderr) == (2, True)
+    assert done.stdout == b"clicks@0 a\nclicks@0 b\n"
 
 
 async def test_read_with_a_partition_names_the_call_for_all(clicks) -> None:
     async with AsyncClient(clicks.config.http_url) as log:
-        with pytest.raises(TypeError, match="read_log"):
+        with pytest.raises(TypeError, match="a topic's name reads all"):
             await log.read("clicks", partition="all")

@@ -23,6 +23,7 @@ from yarl import URL
 from cute_logger.client import AsyncClient
 from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.http import HttpPool
+from cute_logger.common.tls.handshakes import stop_listening
 from cute_logger.node.http import own_writes
 from cute_logger.node.kafka import broker
 from cute_logger.node.requests.admission.fitness import Fitness
@@ -134,17 +135,19 @@ async def balancer(targets: list[str]) -> AsyncIterator[str]:
                 writer.write(data)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer):
-            back, forth = await asyncio.open_connection("127.0.0.1", URL(targets[0]).port)
+        back, forth = await asyncio.open_connection("127.0.0.1", URL(targets[0]).port)
+        with closing(forth):
             await asyncio.gather(copy(reader, forth), copy(back, writer))
 
-    server = await asyncio.start_server(
-        lambda *ends: tasks.append(asyncio.create_task(serve(*ends))), "127.0.0.1", 0
-    )
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        tasks.append(task := asyncio.create_task(serve(reader, writer)))
+        task.add_done_callback(lambda _: writer.close())  # it may be cancelled before it begins
+
+    server = await asyncio.start_server(accept, "127.0.0.1", 0)
     try:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:
-        server.close()
+        await stop_listening(server)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -174,20 +177,21 @@ async def test_new_client_reads_from_an_unfit_node_only_if_it_has_no_other(
     await log.produce("later", "x", create=True)
     for url in fault.urls[1:]:
         (await http.get(f"{url}{RECORDS}?consistency=linearizable", raise_for_status=True)).close()
-    async with AsyncClient(fault.urls) as new:
-        assert (await new.get("s", "k")).value == b"new"
-    async with AsyncClient(fault.urls) as new:
-        assert [record.value for record in await new.read("later")] == [b"x"]
+    for level in None, "local":
+        async with AsyncClient(fault.urls) as new:
+            assert (await new.get("s", "k", consistency=level)).value == b"new"
+        async with AsyncClient(fault.urls) as new:
+            assert [each.value for each in await new.read("later", consistency=level)] == [b"x"]
     async with AsyncClient(fault.urls) as new, aclosing(new.tail("s", -1)) as tail:
         assert (await anext(tail)).value == b"new"
     async with AsyncClient([fault.urls[0], f"http://127.0.0.1:{free_ports(1)[0]}"]) as new:
-        assert (await new.get("s", "k")).value == b"old"
+        assert (await new.get("s", "k", consistency="local")).value == b"old"
     async with AsyncClient(fault.urls[0]) as new, aclosing(new.tail("s", 0)) as tail:
         assert (await anext(tail)).value == b"old"
 
     async with http.get(f"{fault.urls[0]}/readyz") as response:
         assert (response.status, (await response.json())["reason"]) == (503, fault.reason)
-    async with http.get(fault.urls[0] + RECORDS) as response:
+    async with http.get(f"{fault.urls[0]}{RECORDS}?consistency=local") as response:
         assert (response.status, response.headers["Connection"]) == (200, "close")
     async with http.get(fault.urls[1] + RECORDS) as response:
         assert not {"Connection", "Cute-Unfit"} & response.headers.keys()
@@ -271,7 +275,8 @@ async def test_streaming_reads_end_unless_local_and_merely_without_a_leader(
         paths = [
             path + query for path in (f"{RECORDS}?", "/v1/log?streams=s&") for query in queries
         ]
-        return [await http.get(fault.urls[0] + path, headers=LINES) for path in paths]
+        headers = LINES | {"Connection": "close"}  # the node closes it, so it must not be reused
+        return [await http.get(fault.urls[0] + path, headers=headers) for path in paths]
 
     local = await subscribe("consistency=local", "limit=9")
     strict = await subscribe("consistency=linearizable", "consistency=bounded&max_lag_ms=1000")
@@ -295,14 +300,17 @@ async def test_forwarded_write_ends_once_the_follower_is_cut_off(
     await leader.server.close()
     accepted: list[asyncio.StreamWriter] = []
     silent = await asyncio.start_server(lambda _, end: accepted.append(end), *leader.config.http)
-    with closing(silent):
+    try:
         write = follower.refused("PUT", "/v1/streams/s?timeout_ms=60000", "outcome_unknown")
         writing = asyncio.create_task(write)
         await until(lambda: accepted)
-        with closing(accepted[0]):
-            cut_off(cluster, follower, monkeypatch)
-            await until(lambda: follower.context.fitness.is_cut_off)
-            await asyncio.wait_for(writing, 20)
+        cut_off(cluster, follower, monkeypatch)
+        await until(lambda: follower.context.fitness.is_cut_off)
+        await asyncio.wait_for(writing, 20)
+    finally:
+        await stop_listening(silent)
+        for end in accepted:
+            end.close()
 
 
 @pytest.fixture
@@ -346,7 +354,7 @@ async def test_slow_follower_delays_a_writers_reads_instead_of_its_writes(
     assert (await follower.read("s", offset=-1))["records"][0]["value"] == "mine"
 
 
-async def test_hung_follower_delays_neither_writes_nor_reads_and_recovers(
+async def test_hung_follower_delays_neither_writes_nor_local_reads_and_recovers(
     follower: Node, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await append_until_writes_stop_waiting(follower)
@@ -354,7 +362,7 @@ async def test_hung_follower_delays_neither_writes_nor_reads_and_recovers(
     await until(lambda: follower.context.fitness.unfit == "stalled")
     async with asyncio.timeout(DEADLINE_S):
         await follower.append("s", "x")
-        assert (await follower.read("s"))["records"] == []
+        assert (await follower.read("s", consistency="local"))["records"] == []
     disk.responds.set()
     await until(lambda: follower.context.fitness.unfit is None)
     await follower.call("GET", "/readyz", status=200)

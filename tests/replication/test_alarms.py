@@ -57,7 +57,7 @@ ALONE = replace(WELL, leader=None, waits_for={"n2": "cannot be reached"})
         (ALONE, "no leader", "no-leader"),
         (replace(ALONE, cluster_id=None), "the cluster is waiting to bootstrap", "first-start"),
         (
-            replace(WELL, nodes=[SHORT, N2, N3]),
+            replace(WELL, nodes=[replace(SHORT, refuses_appends=True), N2, N3]),
             "appends are refused: low disk space",
             "disk-short",
         ),

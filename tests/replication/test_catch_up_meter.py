@@ -84,9 +84,10 @@ def test_a_node_that_cannot_fit_has_no_estimate() -> None:
     assert Health(service=service).status_fields()["catch_up"] == CatchUp(1, 2, None)
 
 
-def test_doctor_takes_what_an_older_leader_lacks_from_the_node_itself() -> None:
+def test_doctor_takes_the_figures_of_a_cut_off_node_from_its_own_status() -> None:
     node = NodeInfo("n2", None, None, "voter", "follower", 0, True, 0)
-    leaders_view = ClusterInfo("id", "n1", "n1", 1, 9, 9, 9, [replace(node, id="n1"), node])
+    members = [replace(node, id="n1"), replace(node, connected=False)]
+    leaders_view = ClusterInfo("id", "n1", "n1", 1, 9, 9, 9, members)
     itself = replace(
         node, catch_up=CatchUp(1, 2, 3), memory_high_ms=300_000, catch_up_missing_bytes=1
     )

@@ -199,7 +199,7 @@ def test_follower_uses_the_time_of_the_newest_leader(world: World) -> None:
     world.clocks.record_leader_time(2, 500_000)  # the cluster was down meanwhile
     world.clocks.record_leader_time(1, 700_000)
     assert world.clocks.log_ms() == 500_000
-    world.core.term = lambda: 3  # its leader is of an older build
+    world.core.term = lambda: 3  # its leader has not reported yet
     world.machine.log_time = 400_000
     assert world.clocks.log_ms() == 400_000
 

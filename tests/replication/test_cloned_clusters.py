@@ -9,6 +9,7 @@ import pytest
 
 from support.ports import free_ports
 from support.replicas import FAST, Cluster, MakeCluster
+from support.rollbacks import disk_id_of
 from support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -89,16 +90,25 @@ async def test_node_with_a_respelled_address_is_not_a_copy(original: Cluster) ->
     assert await original.values("n1") == [b"a", *[b"under a name"] * 3]
 
 
+@pytest.mark.parametrize("is_overtaken", [False, True])
 async def test_node_at_the_logged_address_displaces_its_copy(
-    original: Cluster, tmp_path: Path
+    original: Cluster, tmp_path: Path, is_overtaken: bool
 ) -> None:
-    """A copy connected first, while the original was down."""
+    """A copy connected first, while the original was down. It may have got further since."""
     copy = copy_of(original, tmp_path / "copy")
     copy.addresses = {**original.addresses, "n1": ("127.0.0.1", free_ports(1)[0])}
     await original.start("n2", "n3")
     await copy.start("n1")
     try:
         await until(lambda: copy.running["n1"].status.ready, "the copy to take part")
+        if is_overtaken:
+            index, disk_id = (
+                copy.running["n1"].status.applied_index,
+                disk_id_of(copy.folder_of("n1")),
+            )
+            for peer in ("n2", "n3"):
+                marks = original.running[peer]._engine.core.members.marks
+                await until(lambda marks=marks: marks.mark_of(disk_id).raft_index >= index)
         await original.start("n1")
         await until(lambda: not copy.running["n1"].status.ready, "the copy to be turned away")
         await original.append(b"b")

@@ -305,10 +305,3 @@ def test_gradual_expiry_begins_at_its_feature_level(
         register(feed)
     evict_after(feed, PRODUCER_IDLE_MS + 1)
     assert len(feed.machine.producers) == kept
-
-
-def test_table_reports_the_time_of_its_last_eviction_also_after_a_restart(feed: GroupFeed) -> None:
-    """The leader needs it to mark the entries that an earlier release would replay differently."""
-    evict_after(feed, PRODUCER_IDLE_MS)
-    for replica in (feed, feed.copy()):
-        assert replica.machine.producers.swept_at >= feed.machine.log_time

@@ -29,6 +29,8 @@ def admit_strangers_soon(monkeypatch: pytest.MonkeyPatch) -> None:
 async def without_founders(make_cluster: MakeCluster, founders: int = 1) -> Cluster:
     """Return a cluster that has grown, and whose first nodes are down and have lost their disks."""
     cluster = await make_cluster(founders)
+    if founders == 1:
+        await cluster.prepare_to_grow()
     for number in range(founders + 1, 2 * founders + 2):
         await cluster.start_new(name := f"n{number}")
         leader = await cluster.leader()

@@ -34,6 +34,6 @@ async def test_responses_without_a_log_entry_need_a_majority(
         return await asyncio.gather(*calls, return_exceptions=True)
 
     expected = [Receipt, Receipt, RecordTooLarge, ConditionFailed]
-    assert all(map(isinstance, await outcomes(), expected))
+    assert all(map(isinstance, await outcomes(), expected, strict=False))
     monkeypatch.setattr(leader._engine.core, "receive", lambda peer, message: None)
     assert [type(outcome) for outcome in await outcomes()] == [NoLeader] * 4

@@ -97,7 +97,6 @@ async def with_copy(
     cluster = await make_cluster(limits=limits)
     await cluster.start_new("n4")
     leader = await cluster.leader()
-    await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
     await leader.members.add("n4", cluster.addresses["n4"], "learner", timeout_s=60)
     for value in values:
         await cluster.append(value)

@@ -12,7 +12,6 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import pytest
 
 from cute_logger.replication.config import Timing
@@ -20,6 +19,7 @@ from cute_logger.replication.engine.handover import Handover
 from cute_logger.replication.engine.link_load import LinkLoad
 from cute_logger.replication.engine.reports import Reports
 from cute_logger.replication.model.metrics import Counters, CpuLimit, Throttling
+from cute_logger.replication.raft.commit_marks import CommitMarks
 from cute_logger.replication.raft.messages import Reach
 from cute_logger.replication.runtime import clock
 
@@ -40,7 +40,6 @@ class Node:
         self.flush_s = self.streams_s = self.link_s = FAST_S
         self.frozen_until = self.late_s = 0.0
         self.is_apply_paused = False
-        self.is_old_build = False
         self.applied = 0
         self.bytes_per_s = math.inf
         self.stalls_s = (0.0, 1.0, 0.0)
@@ -51,7 +50,12 @@ class Node:
         self.gate, self.measures = self, Counters()
         newest = SimpleNamespace(members=[], voters=lambda: names)
         self.members = SimpleNamespace(
-            newest=newest, index=1, bootstraps_alone=False, record_peer_config=lambda *_: None
+            newest=newest,
+            index=1,
+            bootstraps_alone=False,
+            record_peer_config=lambda *_: None,
+            marks=CommitMarks(),
+            record_mark=lambda *_: None,
         )
         unused: Any = SimpleNamespace(
             **dict.fromkeys(("free_bytes", "disk_bytes", "inodes", "count")),
@@ -109,9 +113,6 @@ class Node:
 
     def post(self, peer: str, report: Any) -> None:
         other = self.cluster.nodes[peer]
-        if self.is_old_build:
-            health = msgspec.structs.replace(report.health, latency=None)
-            report = msgspec.structs.replace(report, health=health)
         deliver = partial(other.reports.on_report, self.node_id, report)
         size = len(report.padding) + self.is_leader * self.cluster.queued_bytes
         delay_s = max(node.link_s + node.outage_s()[1] for node in (self, other))
@@ -160,7 +161,7 @@ class Cluster:
         self.nodes = {name: Node(self, name, names) for name in names}
         self.leader = self.nodes["n1"]
         for node, peer in itertools.permutations(self.nodes.values(), 2):
-            node.reports.on_hello(peer.node_id, SimpleNamespace(level=7))
+            node.reports.on_hello(peer.node_id, SimpleNamespace(level=7, disk_id=""))
         for number, node in enumerate(self.nodes.values()):
             node.after(0.21 * number, node.poll)
         self.run(10)
@@ -418,8 +419,8 @@ def test_throttled_leader_with_a_slow_disk_hands_over(cluster, caplog, peers) ->
 
 
 @pytest.mark.parametrize(("part", "seconds"), THROTTLED_WAITS)
-@pytest.mark.parametrize(("peers", "exhausted_s"), [(None, 5), (0.2, 0.2)], ids=["old", "rare"])
-def test_limit_is_no_excuse_beside_old_builds_or_if_it_is_rarely_reached(
+@pytest.mark.parametrize(("peers", "exhausted_s"), [(None, 5), (0.2, 0.2)], ids=["unknown", "rare"])
+def test_limit_is_no_excuse_beside_unknown_limits_or_if_it_is_rarely_reached(
     cluster, peers, exhausted_s, part, seconds
 ) -> None:
     setattr(throttle(cluster, 0.2, peers, exhausted_s), part, seconds)
@@ -512,11 +513,8 @@ def test_former_leader_survives_if_its_successor_becomes_the_only_voter(cluster)
     assert cluster.run(15) == "n2"
 
 
-@pytest.mark.parametrize("cause", ["setting", "older peers"])
-def test_slow_leader_is_kept_but_a_hung_one_is_not(cluster, cause) -> None:
-    cluster.leader.timing.keeps_slow_leader = cause == "setting"
-    for node in cluster.nodes.values():
-        node.is_old_build = cause == "older peers" and not node.is_leader
+def test_slow_leader_is_kept_but_a_hung_one_is_not(cluster) -> None:
+    cluster.leader.timing.keeps_slow_leader = True
     cluster.leader.flush_s = 1.0
     assert cluster.run(15) == "n1"
     cluster.leader.flush_s = math.inf

@@ -13,6 +13,7 @@ import pytest
 from cryptography import x509
 
 from cute_logger.common.tls.certificates import Certificates, TlsFiles
+from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import PROTOCOL, Hello, encode_frame
 from cute_logger.replication.transport.peers import Peers
@@ -120,7 +121,7 @@ async def test_peer_without_a_node_certificate_cannot_act_as_that_node(
     if impostor is not None:
         context.load_cert_chain(impostor.cert, impostor.key)
     raft = (HOST, places["n2"][1])
-    hello = Hello(PROTOCOL, "n2", None, None, "disk of n2", raft, 0, "n1")
+    hello = Hello(PROTOCOL, "n2", None, None, "disk of n2", raft, 0, "n1", NEWEST_LEVEL)
     reader, writer = await asyncio.open_connection(*places["n1"], ssl=context)
     with contextlib.suppress(ssl.SSLError, ConnectionError):
         writer.write(b"".join(encode_frame(hello)))

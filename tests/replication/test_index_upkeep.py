@@ -455,14 +455,12 @@ files, ref, kind, end = IndexFiles(sys.argv[1], "disk_id"), (1, 1), sys.argv[2],
 files.clean([ref])
 if kind == "btree":
     tree = files.open_tree(ref, lambda through: False)
-    print(tree.through)
     tree.add([], end, None)
 else:
-    print(len(files.kept_filters(ref)))
+    files.kept_filters(ref)  # creates the folder
     files.keep_filter(ref, SegmentFilter(0, end))
 """
-"""A script that prints how much is indexed, then marks the records as
-indexed without any values."""
+"""A script that marks the records as indexed without any values."""
 
 
 @KINDS
@@ -471,15 +469,13 @@ def test_files_of_a_released_build_are_rebuilt_once(node: Indexed, kind: str) ->
     node.append(Record(b'{"v": "a7", "score": NaN}'), record("b"))
     node.seal()
     node.define("i", kind, "value:/v")
-    for _ in ("upgrade", "roll back and upgrade again"):
-        node.crash()
-        found = subprocess.check_output([*released, node.folder, kind, "2"])
-        assert int(found) == 0, "it must not trust this build's files either"
-        node.open()
-        for _ in range(10):
-            assert (find(node, "a7"), first_match(node, "a7")) == ([0], 0)
-            node.turn()
-        assert (state(node), len(files(node))) == ("ready", 2 if kind == "btree" else 1)
+    node.crash()
+    subprocess.check_call([*released, node.folder, kind, "2"])
+    node.open()
+    for _ in range(10):
+        assert (find(node, "a7"), first_match(node, "a7")) == ([0], 0)
+        node.turn()
+    assert (state(node), len(files(node))) == ("ready", 2 if kind == "btree" else 1)
     restart(node)
     node.settle()
     info = node.indexer.describe("s", "i", node.stream.indexes["i"])

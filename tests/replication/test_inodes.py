@@ -64,7 +64,6 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
             stack.push_async_callback(stop, cluster)
             await cluster.start()
             leader = await cluster.leader()
-            await until(lambda: leader._engine.machine.feature_level > 1, "the feature level")
             await until(lambda: all(e.disk_bytes for e in leader.status.cluster().nodes), "reports")
             return cluster
 

@@ -179,7 +179,7 @@ def test_below_level_6_all_jobs_of_a_silent_worker_count_as_attempted() -> None:
     feed.offer(0, 0)
     for attempt in (1, 2, 3):
         taken = feed.take(2)
-        assert (taken.jobs, taken.suspects) == ([(0, attempt), (1, attempt)], None)
+        assert (taken.jobs, taken.suspects) == ([(0, attempt), (1, attempt)], [])
         feed.now += 1000
 
 
@@ -257,9 +257,36 @@ def test_commit_resets_the_queue_unless_a_worker_holds_jobs(feed: JobFeed) -> No
     assert feed.offer(0, 0, start=1) == 3
     taken = feed.take(1)
     assert taken.jobs == [(1, 1)]
-    feed.back(taken.lease, 1)
-    assert feed.acquire("c").offset == 1
+
+
+def test_consumer_is_refused_until_no_job_is_open() -> None:
+    feed = JobFeed()
+    feed.append(b"a", b"b")
+    feed.offer(0, 0)
+    taken = feed.take(2)
+    assert feed.acquire("c").facts["open_jobs"] == 2
+    feed.done(taken.lease, 1)
+    feed.back(taken.lease, 0)
+    assert feed.acquire("c").facts["open_jobs"] == 1
+    taken = feed.take(2)
+    assert [offset for offset, _ in taken.jobs] == [0]
+    feed.done(taken.lease, 0)
+    assert feed.acquire("c").offset == 2
     assert isinstance(feed.take(1), LeaseLost)
+
+
+def test_trimmed_jobs_keep_no_consumer_out(feed: JobFeed) -> None:
+    feed(TrimStream("s", feed.machine.streams["s"].next_offset, feed.now))
+    assert feed.acquire("c").member == "c"
+
+
+def test_consumer_erases_open_jobs_at_level_9(feed: JobFeed) -> None:
+    feed.machine.set_feature_level(9)
+    taken = feed.take(1)
+    assert feed.acquire("c").facts["member"] == "m"
+    feed.back(taken.lease, 0)
+    assert feed.acquire("c").offset == 0
+    assert feed.machine.groups.jobs.find("g", "s") is None
 
 
 def test_a_consumer_with_a_lease_keeps_workers_out() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from cute_logger.replication.engine import engine as engine_module
 from cute_logger.replication.errors import NoLeader
-from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL
+from cute_logger.replication.levels import FIRST_LEVEL
 from cute_logger.replication.state.commands import (
     CreateStream,
     DeleteStream,
@@ -20,7 +20,6 @@ from cute_logger.replication.state.commands import (
 from cute_logger.replication.state.machine import STEP_BACK_MS_MAX
 from support.applied import Applied
 from support.replicas import Cluster, MakeCluster, append_of
-from support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -106,7 +105,6 @@ async def test_failed_leadership_transfer_does_not_lose_the_next_tick(
     """Without the tick the next record gets an old log time, and retention removes it early."""
     cluster = await make_cluster()
     leader = await cluster.leader()
-    await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
     await cluster.append(b"first")
     engine = leader._engine
     target = next(name for name, node in cluster.running.items() if node is not leader)
@@ -129,7 +127,6 @@ async def test_failed_leadership_transfer_does_not_lose_the_next_tick(
 async def stay_quiet(cluster: Cluster) -> int:
     """Let five minutes pass without an entry, and return the log time after them."""
     leader = await cluster.leader()
-    await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
     await cluster.append(b"last")
     for node in cluster.running.values():
         node._engine.clocks.log_ms()

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from cute_logger.replication.errors import Refused
+from cute_logger.replication.levels import PREPARED_TRANSACTIONS
 from cute_logger.replication.model.group_metadata import Committer, GroupMetadata, MemberRow
 from cute_logger.replication.model.lost_transactions import LossReason, LostTransaction
 from cute_logger.replication.state import machine
@@ -96,6 +97,8 @@ REASONS = {
     take_over: LossReason.TAKEOVER,
     recover: LossReason.RECOVERY,
 }
+SURVIVED = delete_topic, lower_size_limit, compact, evict
+"""The causes that lose a transaction only below the level `PREPARED_TRANSACTIONS`."""
 
 
 def test_every_reason_has_a_case() -> None:
@@ -109,7 +112,7 @@ def test_loss_is_reported_once(
 ) -> None:
     if is_staged:
         monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 1)
-    till = Till(GroupFeed())
+    till = Till(GroupFeed(PREPARED_TRANSACTIONS - 1) if cause in SURVIVED else GroupFeed())
     reports = reports_of(till)
     assert till.send(0, b"apple", b"pear") is None
     keyless = till.feed.batch(b"fig", stream="t", keyless=1)

@@ -208,6 +208,7 @@ async def test_the_last_voter_stays(make_cluster: MakeCluster) -> None:
 async def test_one_node_grows_to_three_and_shrinks_again(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster(1)
     await cluster.append(b"a")
+    await cluster.prepare_to_grow()
     for name in ("n2", "n3"):
         await cluster.start_new(name)
         await add(cluster, name)
@@ -286,7 +287,7 @@ async def test_an_address_belongs_to_one_node(make_cluster: MakeCluster) -> None
 async def test_an_empty_disk_under_an_old_id_counts_only_after_it_has_caught_up(
     make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, logger="cute_logger.replication.raft.core")
+    caplog.set_level(logging.INFO, logger="cute_logger.replication.raft.leading")
 
     def steps() -> list[str]:
         changes = [r for r in caplog.records if r.message == "changing membership"]
@@ -444,6 +445,7 @@ async def test_empty_disk_catches_up_past_the_removal_of_nodes_that_were_added_a
 async def test_node_never_joins_another_cluster(make_cluster: MakeCluster) -> None:
     """A node that knows its cluster exchanges no messages with another cluster."""
     cluster = await make_cluster(1)
+    await cluster.prepare_to_grow()
     await cluster.start_new("n2")
     await cluster.running.pop("n2").stop()
     with DataFolder.open(str(cluster.folder_of("n2")), "n2") as folder:

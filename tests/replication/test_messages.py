@@ -65,10 +65,9 @@ def test_out_of_range_number_is_a_bad_frame(body: bytes) -> None:
         decoded(body)
 
 
-def test_append_reply_is_compatible_with_0_6_0() -> None:
-    fields = ["term", "sequence", "next_index", "success", "is_short", "is_full"]
-    released = msgspec.defstruct("AppendReply", fields, array_like=True, tag=2)
-    old, new = released(3, 9, 7, True, False, False), AppendReply(3, 9, 7, success=True)
-    assert decoded(msgspec.msgpack.encode(old)) == new
-    _, body = encode_frame(msgspec.structs.replace(new, has_subscribers=True))
-    assert msgspec.msgpack.decode(body, type=released) == old
+def test_message_may_lack_its_last_field_or_have_a_further_one() -> None:
+    """A release can therefore add a field at the end, and run beside its predecessor."""
+    reply = AppendReply(3, 9, 7, success=True)
+    fields = list(msgspec.to_builtins(reply))
+    assert decoded(msgspec.msgpack.encode(fields[:-1])) == reply
+    assert decoded(msgspec.msgpack.encode([*fields, "later"])) == reply

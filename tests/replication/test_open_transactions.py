@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cute_logger.replication import levels
 from cute_logger.replication.api.limits import limit_usage
 from cute_logger.replication.errors import (
     LimitReached,
@@ -128,7 +129,8 @@ def test_timed_out_transaction_is_lost_until_aborted(till: Till) -> None:
     assert (till.end(commits=False), till.send(2), len(till.end().appends)) == (None, None, 1)
 
 
-def test_transaction_is_lost_when_its_stream_is_deleted(till: Till) -> None:
+def test_transaction_is_lost_with_its_stream_at_level_9() -> None:
+    till = Till(GroupFeed(9))
     before = till.written
     till.send(0)
     till.send(0, stream="t")
@@ -231,6 +233,20 @@ def test_checkpoint_keeps_the_member_whose_successor_fails_the_commit(till: Till
     assert till.offset(1, Committer("second", None, 2)) is None
     assign(3, "second")
     assert len(till.end().commits) == 1
+
+
+@pytest.mark.parametrize("level", [levels.KAFKA_TAKEOVERS - 1, levels.KAFKA_TAKEOVERS])
+def test_successor_fails_a_commit_from_its_feature_level_on(level: int) -> None:
+    def assign(generation: int, member: str) -> None:
+        members = {member: MemberRow(member, None, "client", "host", 1, 1, {})}
+        assert till.feed(PutGroup("g", GroupMetadata(generation, members=members), None, 0)) is None
+
+    till = Till(GroupFeed(level))
+    assign(1, "first")
+    assert (till.send(0), till.offset(1, Committer("first", None, 1))) == (None, None)
+    assign(2, "second")
+    till.end()
+    assert till.written == (1 if level < levels.KAFKA_TAKEOVERS else 0)
 
 
 @pytest.mark.parametrize("is_assigned_again", [False, True])

@@ -128,7 +128,7 @@ def test_producer_with_an_open_transaction_keeps_its_receipts_beside_other_names
 def test_open_transactions_do_not_evict_the_receipts_of_a_newer_producer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its retry would be stored twice, whereas an evicted transaction fails with an error."""
+    """Its retry would be stored twice."""
     lower(monkeypatch, "producer_streams_in_all", 3)
     feed = GroupFeed()
     *older, newest = (Till(feed, f"till-{number}") for number in range(3))
@@ -137,11 +137,11 @@ def test_open_transactions_do_not_evict_the_receipts_of_a_newer_producer(
     append(feed, anonymous)
     assert newest.send(0) is None
     assert append(feed, anonymous).duplicate
-    assert isinstance(older[0].end(), TransactionEnded)
+    assert len(older[0].end().appends) == 1
 
 
-def test_transaction_is_lost_if_all_producers_have_one_and_its_own_is_evicted() -> None:
-    first = Till(GroupFeed())
+def test_transaction_of_an_evicted_producer_is_lost_at_level_9() -> None:
+    first = Till(GroupFeed(9))
     first.send(0)
     for number in range(MOST):
         assert Till(first.feed, f"other-{number}").send(0) is None

@@ -66,7 +66,7 @@ class Thief:
 
     def on_connected(self, peer: str) -> None:
         for message in self._messages:
-            self.peers.emit(peer, message)
+            self.peers.outbound[peer].send(message)  # `emit` would wait for the peer's `Hello`
 
     def on_introduced(self, peer: str, hello: Hello) -> None:
         self.got.append(hello)

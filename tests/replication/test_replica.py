@@ -259,7 +259,6 @@ async def test_undecodable_command_is_refused_before_it_is_proposed(
     """In the log, such a command would crash every node at every restart."""
     cluster = await make_cluster(1)
     leader = await cluster.leader()
-    await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
     for call in (
         leader.groups.commit_offset(OffsetCommit("g", "s", -1), timeout_s=60),
         leader.groups.transact(Transaction([], [OffsetCommit("g", "s", 2**63)]), timeout_s=60),
@@ -368,9 +367,9 @@ async def test_node_of_a_foreign_cluster_is_rejected(make_cluster: MakeCluster) 
     cluster = await make_cluster()
     await cluster.append(b"a")
     forged = AppendEntries(99, 1, 50, 0, 0, [])
-    stranger = Hello(PROTOCOL, "n9", "other", None, "", ("127.0.0.1", 1), 1000, "n1")
-    anonymous = Hello(PROTOCOL, "n9", None, None, "", ("127.0.0.1", 1), 1000, "n1")
-    other = Hello(PROTOCOL, "n1", "other", None, "", ("127.0.0.1", 1), 0, "n1")
+    stranger = Hello(PROTOCOL, "n9", "other", None, "", ("127.0.0.1", 1), 1000, "n1", NEWEST_LEVEL)
+    anonymous = Hello(PROTOCOL, "n9", None, None, "", ("127.0.0.1", 1), 1000, "n1", NEWEST_LEVEL)
+    other = Hello(PROTOCOL, "n1", "other", None, "", ("127.0.0.1", 1), 0, "n1", NEWEST_LEVEL)
     for hello in (stranger, anonymous, other, forged):
         await send_to_all(cluster, b"".join(encode_frame(hello) + encode_frame(forged)))
     assert (await cluster.append(b"b")).term < 99

@@ -105,7 +105,7 @@ def test_new_leader_commits_a_fully_staged_transaction(till: Till) -> None:
     assert [each.count for each in other.end(is_begun=False).appends] == [2 * COUNT]
 
 
-@pytest.mark.parametrize("way", ["abort", "timeout", "fence", "refusal", "deletion", "restore"])
+@pytest.mark.parametrize("way", ["abort", "timeout", "fence", "refusal", "restore"])
 def test_failed_transaction_leaves_no_staging_stream(till: Till, way: str) -> None:
     feed = till.feed
     (staging_id,) = feed.machine.staging_streams
@@ -114,14 +114,14 @@ def test_failed_transaction_leaves_no_staging_stream(till: Till, way: str) -> No
         "timeout": lambda: feed(Tick(feed.now + TIMEOUT_MS)),
         "fence": lambda: Till(feed),
         "refusal": lambda: till.refuse(is_final=True),
-        "deletion": lambda: feed(DeleteStream("s", 0)),
         "restore": lambda: feed.machine.fork(feed.machine.applied_index + 1, 2, 0),
     }[way]()
     assert isinstance(till.end(), Exception)
     assert (feed.machine.staging_streams, staging_id in feed.machine.backlog.deleted) == ({}, True)
 
 
-def test_commit_validates_staged_writes_against_current_settings(till: Till) -> None:
+def test_commit_validates_staged_writes_again_at_level_9(till: Till) -> None:
+    till.feed.machine.set_feature_level(9)
     keyless = till.feed.batch(b"v", keyless=1)
     assert till.feed(HoldBatch(till.holder, 3 * COUNT, keyless, 0)) is None
     till.feed(AlterStream("s", {"cleanup.policy": "compact"}, 0))

@@ -89,7 +89,7 @@ def test_only_the_last_dropped_tokens_are_remembered(
     assert [each.name for each in applied.machine.tokens.dump_expired()] == ["b", "c"]
 
 
-def test_dropped_token_is_forgotten_while_older_builds_may_be_members() -> None:
+def test_dropped_token_is_forgotten_below_level_9() -> None:
     applied = Applied(level=levels.EXPIRED_TOKENS - 1)
     expire(applied, "billing")
     assert applied.machine.tokens.dump_expired() == []

@@ -7,6 +7,7 @@ import struct
 
 import pytest
 
+from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
     PROTOCOL,
@@ -69,7 +70,8 @@ async def test_identified_node_may_send_large_messages() -> None:
     link, transport = Inbound(peers), Transport()
     link.connection_made(transport)
     url = f"http://{'long' * 60}.example:8101"
-    hello = Hello(PROTOCOL, "b", "c" * 32, url, "beef", ("b" * 60 + ".example", 9101), 7, "a")
+    raft = "b" * 60 + ".example", 9101
+    hello = Hello(PROTOCOL, "b", "c" * 32, url, "beef", raft, 7, "a", NEWEST_LEVEL)
     messages = [SnapshotData(n, bytes(size)) for n, size in enumerate((0, 70_000, 3 << 20, 9, 90))]
     sent = b"".join(part for message in (hello, *messages) for part in encode_frame(message))
     for start in range(0, len(sent), 50_000):

@@ -10,13 +10,15 @@ import pytest
 from cute_logger.replication.streams.inspection.verification import Verification
 from cute_logger.replication.streams.snapshots.catchup import UNSYNCED_BYTES_MAX
 from cute_logger.replication.streams.snapshots.staging import Staging, plan_pieces
-from cute_logger.storage import DataFolder, Wal, WrongFormat
+from cute_logger.storage import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES
+from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.inspection.findings import Finding
 from cute_logger.storage.inspection.log_scan import FilePart, LocatedBatch, LogScan
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from cute_logger.storage.inspection.wal_scan import LocatedFrame, WalScan
 from cute_logger.storage.wal.frame import FRAME_HEADER_SIZE
+from cute_logger.storage.wal.wal import Wal
 from support.checkpoints import log_states
 from support.data_folders import contents, copied, facts_of, flip
 from support.installs import run_steps

@@ -18,9 +18,10 @@ import pytest
 from cute_logger.common.platforms import descriptor_path
 from cute_logger.replication.state.commands import CreateStream
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
-from cute_logger.storage import DataFolder, Log, filesystem, platforms
+from cute_logger.storage import Log, filesystem, platforms
 from cute_logger.storage.filesystem import OS_FILES, File
 from cute_logger.storage.folder.ballast import BallastFiles
+from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.segments import store_pool
 from cute_logger.storage.segments.store import SYNC_BYTES
 from cute_logger.storage.segments.store_pool import (

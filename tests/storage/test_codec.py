@@ -5,6 +5,7 @@ import subprocess
 import sys
 import tracemalloc
 from collections.abc import Callable
+from compression import zstd
 
 import lz4.frame
 import pytest
@@ -30,11 +31,6 @@ from cute_logger.storage.batches.codec import (
 from cute_logger.storage.errors import UnpacksTooLarge
 
 pytestmark = pytest.mark.slow
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 MIB = 1 << 20
 PLAIN = b"two apples and a pear, " * 200
@@ -206,7 +202,7 @@ def test_batch_with_an_invalid_compressed_frame_is_corrupt(codec: int) -> None:
 
 def test_neither_library_is_loaded_before_it_is_needed() -> None:
     code = (
-        # Since Python 3.14 these modules import zstd. Forget that, to see our own import of it.
+        # These modules import zstd. Forget that, to see our own import of it.
         "import shutil, sys, zipfile; [sys.modules.pop(n) for n in [*sys.modules] if 'zstd' in n]; "
         "import cute_logger.storage, cute_logger.storage.batches.codec as c; "
         "c.decompress(0, b'', 9); print([n for n in sys.modules if 'lz4' in n or 'zstd' in n])"

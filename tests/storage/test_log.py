@@ -645,12 +645,3 @@ class LogAgainstList(RuleBasedStateMachine):
 
 LogAgainstList.TestCase.settings = settings(max_examples=extent(15, 40), stateful_step_count=25)
 test_a_log_behaves_as_a_list_of_batches = LogAgainstList.TestCase
-
-
-def test_released_segment_and_chain_methods(tmp_path: Path) -> None:
-    with Log.open(str(tmp_path), SMALL) as log:
-        log.append(batches(0, 7))
-        assert [log.segment_start(offset) for offset in (0, 4, 5, 7)] == [0, 0, 5, 7]
-        assert [log.segment_end(offset) for offset in (0, 6)] == [5, 7]
-        assert log.link_at(5) == log.link_behind(batch(4)) == batch(4).digest()
-        assert not log.is_seam(5)

@@ -52,7 +52,7 @@ def test_fault_at_any_step_leaves_the_log_of_the_last_checkpoint(fault: str) -> 
         scenario = CheckpointedScenario(disk)
         try:
             scenario.run()
-        except (Stopped, OSError):
+        except Stopped, OSError:
             restart(disk, fault)
         else:
             if not disk.failures:
@@ -79,7 +79,7 @@ def test_fault_at_any_step_leaves_a_log_without_a_checkpoint_its_synced_records(
             for count in (2, 5, 1):
                 append(log, count)
                 synced_end = log.sync().log_end_offset
-        except (Stopped, OSError):
+        except Stopped, OSError:
             restart(disk, fault)
         else:
             if not disk.failures:

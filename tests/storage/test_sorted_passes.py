@@ -129,9 +129,9 @@ class Table:
             sort=SortPlan(SortedRuns(str(self.runs_folder)), sort_end),
         )
 
-    def steps(self, planner: Planner) -> Generator[None, None, None]:
+    def steps(self, planner: Planner) -> Generator[None]:
         """Run a pass, and yield after each step. Check the log after each swap, and at the end."""
-        before = self.stored()
+        before, last_tombstone = self.stored(), -1
         with closing(planner):
             while planner.scan(STEP_BYTES) is not None:
                 yield
@@ -139,6 +139,7 @@ class Table:
             assert not self.runs_folder.exists()
             while (step := planner.evaluate(STEP_BYTES)) is not None:
                 if (planned := step[1]) is not None:
+                    last_tombstone, _ = planned.last_tombstone or (-1, 0)
                     merge, bitmap = Merge(self.log, planned.run), BitmapReader(planned.bitmap)
                     try:
                         while merge.made is None:
@@ -152,6 +153,9 @@ class Table:
         assert planner.below > self.cleaned_until
         expected = compacted(before, planner.below, self.tombstones_below)
         assert self.stored() == self.untrimmed(expected)
+        newest = {key: offset for offset, (key, _) in self.untrimmed(before).items()}
+        assert max(set(newest.values()) - expected.keys(), default=-1) <= last_tombstone
+        assert last_tombstone < self.tombstones_below
         self.cleaned_until = planner.below
 
     def run_pass(self) -> Planner:

@@ -112,7 +112,7 @@ def test_fault_at_any_step_loses_no_flushed_change_and_recovery_is_durable(fault
         scenario = Scenario(disk)
         try:
             scenario.run()
-        except (Stopped, OSError):
+        except Stopped, OSError:
             restart(disk, fault)
         else:
             break

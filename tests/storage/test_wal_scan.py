@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.storage import Damaged, Wal
+from cute_logger.storage import Damaged
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.findings import Finding
 from cute_logger.storage.inspection.wal_scan import LocatedFrame, WalScan
 from cute_logger.storage.wal.frame import FrameKind
+from cute_logger.storage.wal.wal import Wal
 
 from .wals import flush
 

@@ -50,7 +50,7 @@ async def scrape_all(
             try:
                 async with session.get(f"{url}/metrics", ssl=trust) as answer:
                     text = await answer.text() if answer.status == 200 else ""
-            except (OSError, aiohttp.ClientError):
+            except OSError, aiohttp.ClientError:
                 text = ""
             figures[_series("up", target)] = bool(text)
             used = "\n".join(line for line in text.split("\n") if line.startswith(prefixes))

@@ -14,6 +14,7 @@ import pytest
 from cute_logger.testing.cluster import ProcessCluster
 
 from .programs import why_missing
+from .urls import closing_refusals
 from .waiting import DEADLINE_S, until_blocking
 
 PROGRAM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
@@ -70,7 +71,10 @@ def wait_for_addresses(cluster: ProcessCluster) -> None:
 
     def knows_all(name: str) -> bool:
         try:
-            with urlopen(f"{cluster.url(name)}/v1/cluster", timeout=DEADLINE_S) as response:
+            with (
+                closing_refusals(),
+                urlopen(f"{cluster.url(name)}/v1/cluster", timeout=DEADLINE_S) as response,
+            ):
                 nodes = json.load(response)["nodes"]
         except OSError:
             return False

@@ -18,6 +18,8 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 from urllib.request import Request, urlopen
 
+from cute_logger.common.tls.handshakes import stop_listening
+
 _REQUEST_LINE = re.compile(rb"(GET|HEAD|PUT|POST|DELETE) /\S* HTTP/1.1\r\n")
 _CHUNK_BYTES = 4096
 
@@ -78,6 +80,8 @@ class BucketProxy:
             task = asyncio.create_task(self._relay(reader, writer))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+            # It may be cancelled before it has connected to the server.
+            task.add_done_callback(lambda _: writer.transport.abort())
 
         listener = socket.create_server(("127.0.0.1", 0))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 << 10)
@@ -95,7 +99,7 @@ class BucketProxy:
         try:
             yield self
         finally:
-            server.close()
+            await stop_listening(server)
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)

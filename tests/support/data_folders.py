@@ -5,8 +5,11 @@ from __future__ import annotations
 import json
 import shutil
 import tarfile
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
+
+from cute_logger.replication.state.settings import with_segment_default
 
 from .tar import extract
 from .waiting import until_blocking
@@ -33,7 +36,7 @@ def copy_running(folder: Path, copy: Path) -> None:
         try:
             shutil.copytree(folder, copy)
             return contents(copy) == contents(folder)
-        except (shutil.Error, FileNotFoundError):  # a file was renamed or removed
+        except shutil.Error, FileNotFoundError:  # a file was renamed or removed
             return False
 
     until_blocking(is_copied)
@@ -50,6 +53,12 @@ def commit(name: str, folder: Path, facts: object) -> None:
 def is_committed(name: str) -> bool:
     """Return whether `commit` has finished for `name`."""
     return (COMMITTED / f"{name}.json").exists()
+
+
+def stored_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a description's settings with -1 for a compacted stream's default `segment.ms`."""
+    stored = {**config, "segment.ms": -1}
+    return stored if with_segment_default(stored) == config else dict(config)
 
 
 def facts_of(name: str) -> Any:

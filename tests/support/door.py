@@ -12,6 +12,7 @@ import msgpack
 
 from cute_logger.client.protocol.batches import pack_rows, to_row
 from cute_logger.client.record import Record
+from cute_logger.common.tls.handshakes import stop_listening
 
 PREAMBLE = b"CUTE\x00\x00\x01\n"
 HELLO, APPEND, RECEIPT, PROBLEM = 1, 2, 3, 4
@@ -102,7 +103,7 @@ class ScriptedDoor:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._server.close()
+        await stop_listening(self._server)
         for task in self._serving:
             task.cancel()
         await asyncio.gather(*self._serving, return_exceptions=True)
@@ -111,6 +112,7 @@ class ScriptedDoor:
         task = asyncio.create_task(self._serve(DoorEnd(reader, writer)))
         self._serving.add(task)
         task.add_done_callback(self._serving.discard)
+        task.add_done_callback(lambda _: writer.close())  # it may be cancelled before it begins
 
     async def _serve(self, end: DoorEnd) -> None:
         self.connections += 1
@@ -124,7 +126,7 @@ class ScriptedDoor:
                 came = await end.frame()
                 self.appends.append(came)
                 await self._play(end, came)
-        except (asyncio.IncompleteReadError, ConnectionError, TimeoutError):
+        except asyncio.IncompleteReadError, ConnectionError, TimeoutError:
             pass
         finally:
             end.writer.transport.abort()

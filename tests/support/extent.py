@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pytest
-
-T = TypeVar("T")
 
 IS_WHOLE: Final = os.environ.get("TEST_ALL") == "1"
 
 
-def extent(sample: T, whole: T) -> T:
+def extent[T](sample: T, whole: T) -> T:
     """Return `whole` in `make test-all`, and otherwise `sample`."""
     return whole if IS_WHOLE else sample
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -42,7 +42,6 @@ from cute_logger.testing.sim.engine.world.disk import SimDisk
 from .applied import Applied
 from .in_turn import AtOnce
 
-T = TypeVar("T")
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 600}
 
 
@@ -239,16 +238,16 @@ class Indexed:
     def cached(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         return self.applied.machine.cache.read(stream.id, offset, bytes_max) or []
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         return job()
 
-    async def run_cpu_bound(self, job: Callable[[], T]) -> T:
+    async def run_cpu_bound[T](self, job: Callable[[], T]) -> T:
         return job()
 
-    async def run_in_turn(self, job: Callable[[], T]) -> T:
+    async def run_in_turn[T](self, job: Callable[[], T]) -> T:
         return await self.run(job)
 
-    async def run_together(self, job: Callable[[], T]) -> T:
+    async def run_together[T](self, job: Callable[[], T]) -> T:
         return await self.run(job)
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
@@ -258,7 +257,7 @@ class Indexed:
         self.turn()
 
 
-def drive(work: Coroutine[Any, Any, T]) -> T:
+def drive[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never has to wait, and return its result."""
     try:
         work.send(None)

@@ -105,7 +105,7 @@ class Story:
 
             await until(has_moved, "a subscription at a near node")
             began = time.monotonic()
-            await log.read(STREAM, limit=1)
+            await log.read(STREAM, limit=1, consistency="local")
             self.figures["a read with both sites' addresses, s"] = time.monotonic() - began
 
     async def _cut(self, cut_s: float) -> None:
@@ -115,12 +115,14 @@ class Story:
         behind_s = self.figures["behind at the end of the cut, s"] = await self._behind_s()
         if sites.network is not None:
             assert (await http("GET", f"{url}/readyz"))[0] == 200
-            assert (await http("GET", f"{url}/v1/streams/{STREAM}/records"))[1]["records"]
+            _, page, _ = await http("GET", f"{url}/v1/streams/{STREAM}/records?consistency=local")
+            assert page["records"]
         sites.heal()
         healed_at, newest = time.monotonic(), self.acks[-1].offset
 
         async def has_caught_up() -> bool:
-            return (await http("GET", f"{url}/v1/streams/{STREAM}"))[1]["high_watermark"] > newest
+            _, info, _ = await http("GET", f"{url}/v1/streams/{STREAM}?consistency=local")
+            return info["high_watermark"] > newest
 
         await until(has_caught_up, f"the learner to make up for {behind_s} s")
         self.figures["catch-up after the cut, s"] = time.monotonic() - healed_at

@@ -24,7 +24,7 @@ from .programs import why_missing
 
 ROOT: Final = Path(__file__).parents[2]
 PACKAGES: Final = ("client", "commands", "common", "node", "replication", "storage", "testing")
-PYTHON: Final = f"/usr/bin/python{sys.version_info.major}.{sys.version_info.minor}"
+PYTHON: Final = shutil.which(f"python3.{sys.version_info.minor}", path="/usr/bin:/usr/local/bin")
 """The system's Python; other installations are in folders that a hardened service cannot see."""
 STOP_TIMEOUT_S: Final = 60
 
@@ -33,8 +33,8 @@ def why_not() -> str | None:
     """Return the reason why machines cannot run here, or None."""
     if os.geteuid() != 0:
         return "a machine in a container needs root"
-    if not os.path.exists(PYTHON):
-        return "/usr/bin has no interpreter for this Python"
+    if PYTHON is None:
+        return "the system has no interpreter for this Python"
     if reason := why_missing("systemd-nspawn", "nsenter"):
         return reason
     if "overlay" not in Path("/proc/filesystems").read_text():

@@ -30,6 +30,7 @@ from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate
 
 from cute_logger.client import AsyncClient, GroupInfo, Record
+from cute_logger.client.partitions import stored_name
 from cute_logger.common.patterns import Patterns
 from cute_logger.testing.cluster import ProcessCluster
 
@@ -81,7 +82,7 @@ class Workload:
         for record in page.records:
             place = record.stream, record.offset
             indexes[place] = record.index
-            if "compact" in streams[record.stream].config["cleanup.policy"]:
+            if "compact" in streams[stored_name(record.stream)].config["cleanup.policy"]:
                 newest[record.stream, record.key] = place
         pending, open_jobs = {}, {}
         for group in await self.log.groups():
@@ -137,7 +138,7 @@ class Workload:
             await log.produce("shop-prices", prices)
         for name in orders.partitions:
             await log.commit_offset("billing", name, random.randrange(DAYS))
-        await log.commit_offset("partial", "shop-orders", DAYS)
+        await log.commit_offset("partial", "shop-orders@0", DAYS)
         await log.commit_offset("cache", "shop-prices", random.randrange(DAYS))
         await log.commit_offset("view", VIEW, random.choice(indexes))
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import aiohttp
+
+from cute_logger.testing.cluster import ProcessCluster
 
 from .waiting import DEADLINE_S
 
@@ -13,6 +16,15 @@ PATIENT = ("--election-timeout-min=3s", "--election-timeout-max=4s", "--check-qu
 
 A killed leader is still replaced at once, because its connections close.
 """
+
+
+async def prepare_to_grow(cluster: ProcessCluster) -> None:
+    """Restart n1, the only running node, with `--join`, so that members can be added."""
+    await cluster.leader()
+    await asyncio.to_thread(cluster.stop)
+    cluster.joining.add("n1")
+    cluster.start("n1")
+    await cluster.leader()
 
 
 async def http(method: str, url: str, **arguments: Any) -> tuple[int, Any, Any]:

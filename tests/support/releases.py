@@ -51,14 +51,14 @@ RELEASES: Final = (
     Release("0.13.0", commit="71519746", level=9),
     Release("0.14.0", commit="0e1635f8", level=9),
     Release("0.15.0", commit="046fe9cb", level=9),
+    Release("0.16.0", commit="5d652d7f", level=9),
 )
 BY_VERSION: Final = {release.version: release for release in RELEASES}
 NEWEST: Final = RELEASES[-1].version
 NO_HISTORY: Final = "needs Git's whole history"
 """The reason for a skip in a shallow clone, or in a copy without `.git`."""
 
-# In a copy of a release's tests, `builds` is a link into the checkout.
-_CHECKOUT: Final = (Path(__file__).parents[1] / "builds").resolve().parents[1]
+_CHECKOUT: Final = Path(__file__).parents[2]
 
 
 def releases(since: str = "0.1.0") -> tuple[Release, ...]:

@@ -14,6 +14,7 @@ from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import ProcessCluster
 
+from .processes import prepare_to_grow
 from .waiting import until
 
 ROOT: Final = "a-root-token-of-this-test"
@@ -62,8 +63,10 @@ async def replaced(folder: Path) -> AsyncIterator[Replaced]:
     secret.chmod(0o600)
     cluster = ProcessCluster(folder, 2, ("--root-token-file", str(secret)))
     cluster.initial_members, cluster.variables = ["n1"], {"CUTE_TOKEN": ROOT}
-    cluster.start()
+    cluster.start("n1")
     try:
+        await prepare_to_grow(cluster)
+        cluster.start("n2")
         async with AsyncClient(cluster.url("n1"), token=ROOT, timeout=120) as log:
             await log.add_member("n2", f"127.0.0.1:{cluster.raft['n2']}", "learner")
 

@@ -96,6 +96,12 @@ class Cluster:
             )
             self.running[name] = await Replica.start(config)
 
+    async def prepare_to_grow(self) -> None:
+        """Restart n1, the only member, with `joins`, so that members can be added."""
+        await self.leader()
+        await self.stop("n1")
+        await self.start("n1", joins=True)
+
     async def stop(self, *names: str) -> None:
         for name in names or list(self.running):
             await self.running.pop(name).stop()

@@ -49,6 +49,7 @@ def view(
 ) -> ClusterInfo:
     """Return `node`'s view of those nodes; `members` has further fields by id."""
     common = {"raft": None, "role": "voter", "state": "?", "connected": True}
+    common |= {"match_index": None, "last_seen_ms": None}
     nodes = [
         common | {"id": name, "http": url} | members.get(name, {}) for name, url in MEMBERS.items()
     ]

@@ -149,7 +149,7 @@ class ScriptedNode:
     def _shown(self, stream: str) -> dict[str, Any]:
         offsets = {"log_start_offset": self.log_start_offset, "high_watermark": len(self.values)}
         size = {"bytes": sum(map(len, self.values)), "segments": 1}
-        return {"name": stream, "config": {}} | offsets | size
+        return {"name": stream, "config": {}, "last_timestamp": None} | offsets | size
 
     async def _register(self, request: web.Request) -> web.Response:
         self.producers += 1

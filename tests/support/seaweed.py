@@ -12,6 +12,7 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 from .ports import free_ports
+from .urls import closing_refusals
 from .waiting import until
 
 
@@ -67,6 +68,7 @@ class Seaweed:
         for path in ("bucket", "bucket/ready"):
             with (
                 suppress(OSError),
+                closing_refusals(),
                 urlopen(Request(f"{self.url}/{path}", b"", method="PUT"), timeout=30),
             ):
                 if path != "bucket":

@@ -20,14 +20,14 @@ Report: TypeAlias = pytest.TestReport | pytest.CollectReport
 EXCUSES: Final = {
     f"{MISSING}(etcd|kube-apiserver)": "a Kubernetes API server is too costly for every run",
     NO_HISTORY: "the checkout is shallow, or has no .git",
-    ".* for this Python": "on Debian 12, the part `pythons` runs it on 3.11",
+    ".* for this Python": "it is not installed for all users",
     ".* needs? root": "the user is not root",
     "cannot mount a tmpfs|no (ext4|network namespaces) .*": "the kernel or container forbids it",
     "this kernel has no .*|strace could not attach .*": "the kernel or container forbids it",
     "this journalctl .*|the disk has more free space .*": "the case cannot arise on this machine",
 }
 """The skips that CI accepts: regular expressions for the whole reason, each with its excuse."""
-FROM_MICROMAMBA: Final = ("helm", "kubectl", "python3.14")
+FROM_MICROMAMBA: Final = ("helm", "kubectl")
 """Programs that `.ci/run` installs with micromamba. All others come from apt-get."""
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import replace
 from functools import cache, partial
 from itertools import combinations, permutations
 from random import Random
@@ -19,7 +18,6 @@ from cute_logger.replication.api.probe import WriteProbe
 from cute_logger.replication.api.status import Status
 from cute_logger.replication.engine import background
 from cute_logger.replication.levels import NEWEST_LEVEL, build_version
-from cute_logger.replication.raft import transfer
 from cute_logger.replication.raft.members import with_drained
 from cute_logger.replication.state.commands import CreateStream
 from cute_logger.testing.sim.engine.checks.history import History
@@ -104,9 +102,8 @@ def _is_possible(case: Case) -> bool:
 class Rehearsal:
     """A simulated cluster with the faults of a case."""
 
-    def __init__(self, world: Cluster, case: Case, *, is_released: bool) -> None:
+    def __init__(self, world: Cluster, case: Case) -> None:
         self._world = world
-        self._is_released = is_released
         self._history = History()
         for node in world.nodes.values():
             node.start()
@@ -168,15 +165,13 @@ class Rehearsal:
             refused_by={},
             is_refused_as_non_member=False,
             other_clusters=SimpleNamespace(by_node=dict),
+            outdated=dict,
             connection_fault=lambda peer: None,
         )
         status, found = Status(node._config(), peers), []
         status.attach(node.process.engine)
         node.enter(lambda: found.append(status.cluster()))
-        if not self._is_released:
-            return found[0]
-        nodes = [replace(each, version="0.7.0", last_disk=None) for each in found[0].nodes]
-        return replace(found[0], nodes=nodes)
+        return found[0]
 
     def stop(self, *, is_crash: bool) -> None:
         self.target.start = lambda: None
@@ -212,20 +207,15 @@ class Rehearsal:
 
 
 @contextmanager
-def rehearsal(case: Case, seed: int, *, is_released: bool = False) -> Iterator[Rehearsal]:
-    """Yield the case's cluster. With `is_released`, it has the rules and the status of 0.7.0."""
+def rehearsal(case: Case, seed: int) -> Iterator[Rehearsal]:
+    """Yield the case's cluster."""
     mode = Mode("stops", nodes=case.voters, durability_share=0.0, varies=False)
     with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as scratch, gc_disabled():
         patch.setattr(background, "PERIOD_S", 0.1)  # idle polls would take most of the time
-        if is_released:
-            patch.setattr(transfer, "successor_rank", lambda voter: not voter.is_drained)
-            patch.setattr(
-                transfer, "may_succeed", lambda voter, **_: not (voter.is_short or voter.is_drained)
-            )
         world = Cluster(seed, mode, 0, scratch)
         world.network.late_share = 0.0
         with (
             simulated_time_and_randomness(world.monotonic, seed),
-            closing(Rehearsal(world, case, is_released=is_released)) as cluster,
+            closing(Rehearsal(world, case)) as cluster,
         ):
             yield cluster

@@ -41,7 +41,7 @@ SLOW_FOLDERS: Final = (
 """Folders whose default is `slow`."""
 CORE_FOLDER: Final = "replication/raft/"
 """The folder whose default is `quick_core`. That of all remaining folders is `quick`."""
-FIRST: Final = ("test_released_tests.py", *SLOW_FOLDERS, "test_", "testing/")
+FIRST: Final = ("test_released_examples.py", *SLOW_FOLDERS, "test_", "testing/")
 """Paths that run first, in this order, so that no long file starts last and delays a run."""
 PARTS: Final = {
     "surroundings": (
@@ -51,7 +51,7 @@ PARTS: Final = {
         "examples/",
         "node/ui/",
         "platforms/",
-        "test_released_tests.py",
+        "test_released_examples.py",
     ),
     "lowest": ("test_lowest_versions.py",),
 }
@@ -78,10 +78,6 @@ def suites_of(file: Path, markers: Sequence[str]) -> set[str]:
             return suites | {"slow", "pages"}
         case _:
             part = next((part for part, paths in PARTS.items() if name.startswith(paths)), "core")
-            # A whole run of CI has these on the oldest and the newest Python. Those of the
-            # surroundings need the system's Python, which may be neither.
-            if "interpreter" in suites and part == "core":
-                return suites | {"slow", part}
             return suites | {"slow", "slow-rest", part}
 
 

@@ -61,7 +61,8 @@ class TcpProxy:
     def cut(self) -> None:
         """Close the open connections; new ones are accepted."""
         while self.open:
-            self.open.pop().transport.abort()
+            side = self.open.pop()  # it warns if it is collected before it closes
+            side.transport.abort()
         for task in self._tasks:
             task.cancel()
 

@@ -53,7 +53,7 @@ class TwoSites:
         """Return the node's view of the cluster; empty if it is unreachable or returns an error."""
         try:
             code, body, _ = await http("GET", f"{self.cluster.url(name)}/v1/cluster")
-        except (OSError, aiohttp.ClientError):
+        except OSError, aiohttp.ClientError:
             return {}
         return body if code == 200 else {}
 

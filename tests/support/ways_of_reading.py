@@ -16,6 +16,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from cute_logger.client import AsyncClient, Client, Job, LogPage, Record
+from cute_logger.client.partitions import first_partition
 from cute_logger.history import AsyncHistoryClient, HistoryClient
 
 GROUP = "readers"
@@ -42,18 +43,18 @@ class Way(NamedTuple):
         return "_log" in self.method
 
 
-_ONE, _ALL = {"group": GROUP}, {"group": GROUP, "partition": "all"}
+_GROUP = {"group": GROUP}
 WAYS = {
     "read_iter": Way("read_iter", {}, waits=False),
     "read_log_pages": Way("read_log_pages", {}, covers_topic=True, waits=False),
     "tail": Way("tail", {}),
     "filtered tail": Way("tail", {"contains": MARK}),
     "tail_log": Way("tail_log", {}, covers_topic=True),
-    "consume": Way("consume", _ONE),
-    "consume all": Way("consume", _ALL, covers_topic=True),
-    "consume_log": Way("consume_log", _ONE, covers_topic=True),
-    "work": Way("work", _ONE),
-    "work all": Way("work", _ALL, covers_topic=True),
+    "consume": Way("consume", _GROUP),
+    "consume all": Way("consume", _GROUP, covers_topic=True),
+    "consume_log": Way("consume_log", _GROUP, covers_topic=True),
+    "work": Way("work", _GROUP),
+    "work all": Way("work", _GROUP, covers_topic=True),
 }
 OTHER_METHODS = {
     "read_pages": "`read_iter` is made of its pages",
@@ -73,16 +74,19 @@ CONDITIONS = (
     "added",
     "outage",
     "backlog",
+    "one busy",
     "left",
     "failed",
 )
 NOT_APPLICABLE = {
     **{
-        (name, "added"): "it reads one partition, which is a stream of its own"
+        (name, condition): "it reads one partition, which is a stream of its own"
         for name, way in WAYS.items()
+        for condition in ("added", "one busy")
         if not way.covers_topic
     },
     ("read_log_pages", "added"): "its first page fixes the end of its range",
+    ("work all", "one busy"): "its requests are sized by the loop's speed, for the due partitions",
 }
 """The cells without a case, with the reason."""
 
@@ -114,7 +118,7 @@ def possible_cases() -> list[Case]:
 def pairs_of(case: Case) -> set[tuple[object, ...]]:
     """Return the combinations that a case covers: all pairs, and those that decide its result."""
     pairs: set[tuple[object, ...]] = {*combinations(enumerate(case), 2)}
-    if case.condition.startswith("trimmed"):
+    if case.condition.startswith("trimmed") or case[:2] == ("consume all", "one busy"):
         pairs.add((case.name, case.condition, case.client))
     if case.condition == "outage":
         is_pushed = case.name in ("tail", "consume all") and case.client != "history"
@@ -150,6 +154,7 @@ class Program:
     case: Case
     urls: list[str]
     topic: str
+    """The name that the program passes; for a way of one partition, it may be `NAME@0`."""
     history: Path
     client_options: dict[str, Any] = field(default_factory=dict)
     seen: list[tuple[str, int]] = field(default_factory=list)
@@ -163,7 +168,7 @@ class Program:
     @property
     def position(self) -> str:
         """The name under which the group has its lease."""
-        return f"@{self.topic}" if self.case.way.is_global else self.topic
+        return f"@{self.topic}" if self.case.way.is_global else first_partition(self.topic)
 
     async def run(self) -> None:
         """Read until `after_record` says to leave, or the way ends; the client stays open."""
@@ -185,7 +190,9 @@ class Program:
         else:
             self.client = plain(self.urls, **options)
         way = self.case.way
-        self.source = getattr(self.client, way.method)(self.topic, **way.options)
+        lacks_majority = self.case.condition == "outage" and not way.waits
+        level = {"consistency": "local"} if lacks_majority else {}
+        self.source = getattr(self.client, way.method)(self.topic, **way.options, **level)
 
     async def _run_async(self) -> None:
         self._open(AsyncClient, AsyncHistoryClient)

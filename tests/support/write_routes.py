@@ -9,7 +9,7 @@ import re
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from cute_logger.node.kafka.protocol.envelope import parse_response
 
@@ -22,8 +22,6 @@ _TIMEOUT_MS = 60_000
 _PRODUCE_VERSION = 7
 _TOKEN = 9
 """The kind of the frame with a token."""
-
-T = TypeVar("T")
 
 
 class Encoded(NamedTuple):
@@ -177,7 +175,7 @@ class Sender:
             raise ConnectionResetError("the node closed the connection")
         self._received += data
 
-    async def _when_ready(self, operation: Callable[..., T], *arguments: object) -> T:
+    async def _when_ready[T](self, operation: Callable[..., T], *arguments: object) -> T:
         """Repeat an operation of the TLS socket until it no longer has to wait for the network."""
         loop, ready, number = asyncio.get_running_loop(), asyncio.Event(), self._socket.fileno()
         while True:

@@ -19,6 +19,7 @@ import pytest
 from cute_logger import TxAppend
 from cute_logger.testing import CuteCluster
 from support.ports import is_free
+from support.urls import closing_refusals
 from support.waiting import DEADLINE_S, until_blocking
 
 pytestmark = pytest.mark.slow
@@ -45,12 +46,12 @@ def ask(cluster: CuteCluster, node: str, query: str = "", body: bytes | None = N
     """Send a request for `orders` to this node only."""
     url = f"{cluster.urls[cluster.nodes.index(node)]}/v1/streams/orders/records{query}"
     request = Request(url, body, {"Content-Type": "application/json"})
-    with urlopen(request, timeout=DEADLINE_S) as answer:
+    with closing_refusals(), urlopen(request, timeout=DEADLINE_S) as answer:
         return json.load(answer)
 
 
 def values_at(cluster: CuteCluster, node: str) -> list[str]:
-    return [record["value"] for record in ask(cluster, node)["records"]]
+    return [record["value"] for record in ask(cluster, node, "?consistency=local")["records"]]
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause", "partition"])
@@ -73,7 +74,6 @@ def test_partitioned_node_can_neither_send_nor_receive(cluster: CuteCluster) -> 
     assert values_at(cluster, alone) == []
     with pytest.raises(HTTPError) as refused:
         ask(cluster, alone, "", b'{"records": [{"value": "lost"}]}')
-    refused.value.close()
     assert refused.value.code == 503
     cluster.heal()
     until_blocking(lambda: values_at(cluster, alone) == ["behind its back"])
@@ -235,9 +235,8 @@ def test_clear_empties_every_node_although_one_lags(shared: CuteCluster, missed:
     try:
         assert shared.clear()
         for node in (lagging, "n2"):
-            with pytest.raises(HTTPError, match="404") as missing:
+            with pytest.raises(HTTPError, match="404"):
                 ask(shared, node)
-            missing.value.close()
     finally:
         healing.join()
 

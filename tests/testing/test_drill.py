@@ -7,6 +7,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator
+from math import inf
 from pathlib import Path
 from random import Random
 
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 WORKLOADS = """
 import json, os, sys
-from cute_logger import Client, TxAppend
+from cute_logger import Client, Record, TxAppend
 
 async def survives(log):
     if "orders" not in [stream.name for stream in await log.streams()]:
@@ -40,6 +41,18 @@ async def survives(log):
         await log.produce("orders", ["two", "at once"], idempotency_key=f"{number}")
         await log.read("orders", -5, consistency="linearizable")
         await log.read("orders", -5)
+
+async def uses_a_topic(log):
+    await log.create_stream("clicks", partitions=3)
+    keys = [f"k{number}" for number in range(9)]
+    async with log.producer("clicks") as producer:
+        for key in keys:
+            await producer.send("sent", key=key)
+    await log.transact([TxAppend("clicks", [Record("split", key) for key in keys])])
+    for key in keys:
+        await log.produce("clicks", "routed", key=key)
+    await log.produce("clicks@0", "named")
+    await log.read("clicks@0", -5, consistency="linearizable")
 
 async def gives_up(log):
     raise RuntimeError("no orders today")
@@ -97,6 +110,13 @@ async def test_workload_is_checked_against_what_its_client_saw(
     assert len(report.seen.leaders) >= 3
 
 
+async def test_each_partition_of_a_topic_is_checked(cluster: CuteCluster, module: Path) -> None:
+    report = await drilled(cluster, "shop_workloads:uses_a_topic", "restart-clients")
+    assert (report.verdict, report.violations) == ("PASS", [])
+    for name in "clicks", "clicks@1", "clicks@2":
+        assert any(len(each.marks) > 1 and each.ended < inf for each in report.seen.appends[name])
+
+
 @pytest.mark.parametrize(
     ("workload", "verdict", "why"),
     [
@@ -123,7 +143,8 @@ async def test_hung_disk_lasts_until_the_rate_is_back(
     report = await drill.run(iter(["hang-disk-leader"]), 60)
     assert (report.verdict, report.violations) == ("PASS", [])
     (event,) = report.events
-    assert 0 < report.to_dict()["faults"][0]["recovered_s"] < event.ended_s - event.began_s
+    assert 0 < event.recovered_s < event.ended_s - event.began_s
+    assert report.to_dict()["faults"][0]["recovered_s"] == round(event.recovered_s, 3)
     assert event.ended_s - event.began_s >= event.recovered_s + 3
     assert event.line().endswith(f"rate back after {event.recovered_s:.2f} s")
     assert f">{event.recovered_s:.2f} s</td></tr>" in render_page(report, "cute drill")

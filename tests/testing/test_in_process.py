@@ -129,8 +129,25 @@ def test_default(cute_cluster):
     assert cute_cluster.client().read("default") == []
 def test_explicit(cute_cluster):
     create("explicit", DEVELOPERS)
+@pytest.mark.cute_unchecked
+def test_intended(cute_cluster):
+    create("intended", DEVELOPERS)
+def test_caught(cute_cluster):
+    with pytest.raises(RuntimeError):
+        early.producer("caught", create=True).send("a").result()
 def test_chosen(chosen, cute_cluster):
     create("chosen")
+@pytest.fixture
+def seeded():
+    create("seeded")
+def test_earlier_fixture(seeded, cute_cluster):
+    pass
+@pytest.fixture
+def cleaned():
+    yield
+    create("cleaned", DEVELOPERS)
+def test_later_teardown(cleaned, cute_cluster):
+    pass
 def test_patched(monkeypatch, cute_cluster):
     monkeypatch.setenv("CUTE_SERVER", DEVELOPERS)
     create("patched")
@@ -147,20 +164,24 @@ def test_ca_of_another_cluster(cute_cluster):
     Client(DEVELOPERS, ca=os.environ["CUTE_CA"]).close()
 def test_without_the_fixture():
     assert os.environ["CUTE_SERVER"] == DEVELOPERS
+    create("without")
+def test_inconclusive(cute_cluster):
+    cute_cluster.kill("n1")
 """
 
 
-def test_without_the_option_a_stray_client_only_warns(
+def test_without_the_option_a_stray_client_is_refused(
     cute_cluster: CuteCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUTE_CA", str(_write_certificates(tmp_path / "tls", 0) / "ca.pem"))
     (tmp_path / "test_it.py").write_text(WITHOUT_THE_OPTION)
     output = run_pytest(tmp_path, cute_cluster, "-W", "error")
-    assert "8 passed, 2 warnings" in output, output
-    assert re.search(r"test_wider_fixture\n.*created before the test used", output), output
-    assert re.search(r"test_early\n.*created before the test used", output), output
-    names = {stream.name for stream in cute_cluster.client().streams()}
-    assert names == {"explicit", "chosen", "patched", "early"}
+    assert "7 failed, 5 passed, 2 errors" in output, output
+    for name in "explicit", "caught", "chosen", "patched", "early", "wider_fixture":
+        report = re.split(r"\n___+ ", output.partition(f"_ test_{name} _")[2])[0]
+        assert "and not the test's cluster" in report, output
+    assert re.search(r"test_inconclusive _+\nThe fault of n1 proved nothing", output), output
+    assert {stream.name for stream in cute_cluster.client().streams()} == {"intended", "without"}
 
 
 WITH_SETTINGS = """
@@ -175,12 +196,13 @@ def test_failover(cute_cluster):
 
 @pytest.mark.beyond_sample
 @pytest.mark.parametrize("workers", [0, 1])
-def test_server_from_settings_is_kept_and_reported(
+def test_server_from_settings_is_refused(
     cute_cluster: CuteCluster, tmp_path: Path, workers: int
 ) -> None:
     settings = f"import os; os.environ['CUTE_SERVER'] = {cute_cluster.urls[0]!r}"
     (tmp_path / "conftest.py").write_text(settings)
     (tmp_path / "test_it.py").write_text(WITH_SETTINGS)
     output = run_pytest(tmp_path, cute_cluster, "-W", "error", f"-n{workers}")
-    assert "1 passed, 1 warning" in output, output
-    assert "has set CUTE_SERVER" in output
+    assert "1 failed" in output, output
+    assert "and not the test's cluster" in output
+    assert cute_cluster.client().streams() == []

@@ -82,6 +82,7 @@ def test_each_test_gets_a_clean_cluster(tmp_path: Path) -> None:
         "    log.create_stream('orders', {'immutable': True}, partitions=2)\n"
         "    log.produce('orders', 'old')\n"
         "    log.lease('copiers', '@*')\n"
+        "@pytest.mark.cute_unchecked  # no request meets its fault\n"
         "def test_same_cluster_is_empty_and_enforces_immutability(cute_cluster):\n"
         "    log = cute_cluster.client()\n"
         "    assert (log.streams(), log.groups()) == ([], [])\n"

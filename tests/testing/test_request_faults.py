@@ -24,6 +24,8 @@ from cute_logger.testing import CuteCluster, Program
 from support.extent import sampled
 from support.waiting import DEADLINE_S, until_blocking
 
+LOCAL = {"consistency": "local"}
+
 pytestmark = pytest.mark.slow
 
 TIMEOUT_S = 1.0
@@ -100,6 +102,18 @@ def test_unknown_outcome_outlasts_the_retries_of_python_and_http(
     cluster.heal()
     log.produce(name, "last")
     assert values(log, name) == [*stored, b"last"]
+
+
+@LOSSES
+def test_fault_of_the_first_partition_spares_the_others(
+    cluster: CuteCluster, log: Client, name: str, fault: str, copies: int
+) -> None:
+    log.create_stream(topic := f"{name}-topic", partitions=2)
+    getattr(cluster, fault)(f"{topic}@0")
+    log.produce(f"{topic}@1", "passes")
+    with pytest.raises(OutcomeUnknown):
+        log.produce(f"{topic}@0", "a", timeout=TIMEOUT_S)
+    assert values(log, f"{topic}@0") == copies * [b"a"]
 
 
 @LOSSES
@@ -208,7 +222,9 @@ def test_program_gets_the_leaders_address_last(cluster: CuteCluster) -> None:
 
 def test_held_followers_stay_behind_and_fit(cluster: CuteCluster, log: Client, name: str) -> None:
     def counts() -> list[int]:
-        responses = [http("GET", cluster.url(node), name) for node in cluster.followers]
+        responses = [
+            http("GET", cluster.url(node), name, params=LOCAL) for node in cluster.followers
+        ]
         assert not any("Cute-Unfit" in response.headers for response in responses)
         return [len(response.json()["records"]) for response in responses]
 
@@ -231,14 +247,14 @@ def test_only_the_named_follower_is_held(cluster: CuteCluster, log: Client, name
     assert http("GET", cluster.url(other), name, params=after).json()["records"]
     with pytest.raises(AssertionError, match=rf"never met a request: hold_back\('{held}'\)"):
         cluster.check_faults()
-    assert not http("GET", cluster.url(held), name).json()["records"]
+    assert not http("GET", cluster.url(held), name, params=LOCAL).json()["records"]
 
 
 def test_held_follower_is_stale_after_a_write_through_it(cluster: CuteCluster, name: str) -> None:
     url = cluster.url(cluster.followers[0])
     cluster.hold_back()
     assert http("POST", url, name, json={"records": [{"value": "a"}]}).is_success
-    assert http("GET", url, name).json()["records"] == []
+    assert http("GET", url, name, params=LOCAL).json()["records"] == []
 
 
 # ---- programs
@@ -434,5 +450,5 @@ def test_faults_outlast_a_failover(cluster: CuteCluster, log: Client, name: str)
     (follower,) = cluster.followers
     url = cluster.url(follower)
     assert http("POST", url, name, json={"records": [{"value": "a"}]}).status_code == 504
-    assert not http("GET", url, name).json()["records"]
+    assert not http("GET", url, name, params=LOCAL).json()["records"]
     until_blocking(lambda: http("GET", cluster.url(cluster.leader), name).json()["records"])

@@ -51,6 +51,11 @@ KINDS: Final = {
         "slow",
         f"Appends have waited for over {_HUNG}, or need a disk that does not respond.",
     ),
+    "rolled_back": Kind(
+        "attention or note",
+        "disk-gone",
+        "A node's disk has lost its newest durable data. It is a note once the node has rejoined.",
+    ),
     "not_a_member": Kind(
         "attention or note",
         "first-start no-leader",
@@ -64,6 +69,12 @@ KINDS: Final = {
         "attention",
         "damaged-files",
         "A node fetches a snapshot, and the leader has damage that no reachable node can repair.",
+    ),
+    "awaiting_voters": Kind(
+        "down",
+        "majority-gone",
+        "A restored or recovered cluster serves no programs until a majority of its voters has"
+        " joined.",
     ),
     "disk_short": Kind(
         "attention", "disk-short", "A node has less free space or fewer inodes than its reserve."

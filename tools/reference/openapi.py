@@ -16,7 +16,6 @@ from msgspec import UnsetType, inspect
 
 from cute_logger.node.http.bodies import BATCHES, JSON, JSON_LINES, MSGPACK, TEXT, BodyTypes
 from cute_logger.node.http.handlers import events, health
-from cute_logger.node.http.handlers.backups import get_checkpoint, note_verification
 from cute_logger.node.http.handlers.cluster import get_cluster
 from cute_logger.node.http.handlers.global_order.events import LogHeartbeat
 from cute_logger.node.http.handlers.global_order.forms import LOG
@@ -181,10 +180,10 @@ def _request_headers(route: Route) -> Iterator[str]:
         yield "Content-Encoding"
     if route.handler in (read_records, read_log):
         yield "Last-Event-ID"
-    if route.handler in (get_checkpoint, note_verification):
-        yield "Cute-Level"
     if route.handler is get_cluster:
         yield "Cute-Uploads"
+    if "{stream}" in route.path or route.handler in (transact, export_logs, append_lines):
+        yield "Cute-First-Partition"
     if route.takes_attempts:
         yield "Cute-Attempt"
     if route.handler in (delete_stream, patch_stream, trim_stream):
@@ -263,6 +262,8 @@ def codes_of(route: Route) -> list[str]:
             codes.add("stream_replaced")
     if route.needs is not None:
         codes.add("unauthenticated")
+    if route.traits.needs_partition is not None:
+        codes.add("partition_required")
     if route.copies:
         codes.add("no_leader")
     if route.on_leader:

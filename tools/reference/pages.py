@@ -173,7 +173,8 @@ def metrics() -> str:
         "`GET /metrics` returns Prometheus' text format, even during recovery. It includes the"
         " standard process metrics, such as `process_resident_memory_bytes`,"
         " `process_cpu_seconds_total` and `process_open_fds`. Requests on [framed"
-        " connections](http.md#framed-connections) have the `route` label `door`.",
+        " connections](http.md#framed-connections) have the `route` label `door`. Kafka's have"
+        " `kafka`, and count as `4xx` or `5xx` if they are refused, also during a failover.",
         _table(("metric", "type", "labels", "meaning"), rows),
     )
 

@@ -24,6 +24,7 @@ generators.
 """
 
 _APPEND: Final = (
+    "partition_required",
     "idempotency_conflict",
     "out_of_order_sequence",
     "producer_fenced",
@@ -59,13 +60,18 @@ CODES: Final = {
         "beyond_high_watermark",
         "limit_reached",
     ),
-    "read_records": ("offset_trimmed", "beyond_high_watermark"),
+    "get_partitioner": ("partition_required", "not_found"),
+    "fix_partitioner": ("partition_required", "not_found", "not_caught_up"),
+    "list_groups": ("partition_required",),
+    "read_records": ("partition_required", "offset_trimmed", "beyond_high_watermark"),
     "get_receipt": ("no_leader", "not_caught_up", "unknown_idempotency_key"),
     "find_receipt": ("no_leader", "not_caught_up", "unknown_idempotency_key"),
-    "get_newest": ("unknown_key", "offset_trimmed", "beyond_high_watermark"),
-    "find_newest": ("unknown_key", "offset_trimmed", "beyond_high_watermark"),
+    "get_newest": ("partition_required", "unknown_key", "offset_trimmed", "beyond_high_watermark"),
+    "find_newest": ("partition_required", "unknown_key", "offset_trimmed", "beyond_high_watermark"),
     "search_records": ("unknown_index",),
-    "search_by_query": ("unknown_index", "offset_trimmed"),
+    "search_by_query": ("partition_required", "unknown_index", "offset_trimmed"),
+    "count_records": ("offset_trimmed",),
+    "read_log": ("offset_trimmed",),
     "get_index": ("unknown_index",),
     "put_index": ("unknown_stream",),
     "delete_index": ("unknown_index",),
@@ -79,7 +85,7 @@ CODES: Final = {
         "beyond_high_watermark",
         "limit_reached",
     ),
-    "acquire_lease": ("lease_lost", "limit_reached"),
+    "acquire_lease": ("lease_lost", "offset_trimmed", "limit_reached"),
     "list_jobs": ("unknown_group",),
     "resend": (
         "not_found",
@@ -101,6 +107,10 @@ CODES: Final = {
     "transfer_leadership": ("membership_conflict", "not_caught_up"),
     "get_segment": ("not_found",),
     "renew_hold": ("not_found",),
+    "begin_restore": ("stream_exists", "not_implemented", "limit_reached"),
+    "stage_piece": ("not_implemented", "limit_reached", "record_too_large"),
+    "publish_restore": ("stream_exists", "not_implemented", "limit_reached"),
+    "discard_restore": ("not_implemented",),
     "readyz": ("not_ready",),
     "get_metrics": ("not_ready",),
     "revoke_token": ("not_found",),
@@ -126,7 +136,7 @@ WORDS: Final = {
     "node": "A node's id.",
     "offset": "A record's number in its stream, from 0.",
     "records": "The records, in the requested order.",
-    "stream": "Name of a stream.",
+    "stream": "Name of a stream. A topic's first partition is `NAME@0`.",
     "stream_id": "The expected stream id. The request is refused if the id differs.",
     "term": "The Raft term, which increases with each election.",
     "timestamp": "Milliseconds since the Unix epoch.",
@@ -164,7 +174,7 @@ IN_PATH: Final = {
     "index": "Name of a secondary index.",
     "key": "A key, percent-encoded: any bytes.",
     "member": "Id of a node.",
-    "stream": "Name of a stream.",
+    "stream": "Name of a stream, of a whole topic, or of a partition such as `orders@0`.",
     "token": "Name of a token.",
 }
 
@@ -173,12 +183,13 @@ REQUEST_HEADERS: Final = {
     "Cute-Cluster": "The expected cluster id. Nodes of another cluster refuse the request.",
     "Cute-Attempt": "The call's id, the attempt's number and a ticket. With them, no attempt takes"
     " effect after a later one.",
+    "Cute-First-Partition": "Names of streams, separated by commas, that keep the meaning that"
+    " they have below feature level 10. An entry `NAME@0` makes NAME mean exactly that partition.",
     "Cute-If-Stream-Id": "A condition: the stream's id. Any other stream is `unknown_stream`.",
     "Cute-Prefer-Index": "A Raft index and a wait in ms, such as `42;500`. A fit node waits that"
     " long for the index, at most 1 s, and then serves the read with or without it.",
     "Cute-Uploads": "Up to 100 sizes of bodies or frames in flight, separated by commas. The same"
     " header of the response has those that are arriving slowly, or `none`.",
-    "Cute-Level": "The highest feature level that the calling command supports; 8 by default.",
     "Cute-Stream": "The stream that gets the logs; `logs` by default.",
     "Cute-Parse": "With `auto`, recognize time and level in text that has no severity.",
     "Cute-Time-Zone": "With `Cute-Parse`, the zone of times that have none; by default the node's.",
@@ -195,6 +206,8 @@ RESPONSE_HEADERS: Final = {
     "Cute-Term": "The Raft term.",
     "Cute-Index": "This node's Raft index. A read that passes it as `after` is at least as new.",
     "Cute-Cluster": "The cluster's id.",
+    "Cute-Feature-Level": "The cluster's feature level, from 10 on: a topic's name means all its"
+    " partitions.",
     "Cute-Unfit": "If clients should leave this node: `not_a_member`, `stalled` or `no_leader`.",
     "Cute-Request-Id": "The request's id, as in the logs.",
     "Cache-Control": "`no-store`: a cached response would be stale.",

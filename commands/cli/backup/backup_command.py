@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from cute_logger.common.units import count_text
+from cute_logger.common.units import check_not_months, count_text
 from cute_logger.storage.errors import StorageError
 
 from ....common.platforms import require_unix
@@ -181,6 +181,14 @@ def _at_least_ms(minimum: int, text: str) -> Callable[[click.Context, click.Para
     return parse
 
 
+def _parse_archive_keep_ms(ctx: click.Context, param: click.Parameter, value: str) -> int:
+    try:
+        check_not_months(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+    return _at_least_ms(1000, "1s")(ctx, param, value)
+
+
 @backup.command(epilog="Example: cute backup follow /mnt/backups --keep 7d")
 @url_argument
 @click.option(
@@ -188,7 +196,7 @@ def _at_least_ms(minimum: int, text: str) -> Callable[[click.Context, click.Para
     metavar="AGE",
     default="7d",
     show_default=True,
-    callback=_at_least_ms(1000, "1s"),
+    callback=_parse_archive_keep_ms,
     help="Remove the pieces that are not needed to restore any moment this far back. Backups stay.",
 )
 @click.option(

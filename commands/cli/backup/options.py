@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 import click
 
+from cute_logger.client.partitions import stored_name
 from cute_logger.common.moments import LocalTimeMode, moment_text, parse_position
 from cute_logger.node.requests.names import STREAM_NAME
 from cute_logger.storage.errors import FolderLocked, StorageError
@@ -61,6 +62,7 @@ class RestorePointType(ParamType[RestorePoint]):
             timestamp = parse_position(value, LocalTimeMode.ALL)
         except ValueError as error:
             stream, _, offset = value.partition(":")
+            stream = stored_name(stream)
             if STREAM_NAME.fullmatch(stream) and re.fullmatch("[0-9]{1,18}", offset, re.ASCII):
                 return RestorePoint(stream=stream, offset=int(offset))
             self.fail(f"{error}; not an offset such as orders:1000 either", param, ctx)

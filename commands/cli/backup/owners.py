@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -15,13 +15,11 @@ from ..output import can_prompt
 if TYPE_CHECKING:
     from cute_logger.client import AsyncClient
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 known_owner = owners.known_owner
 
 
-def owner_option(command: Callable[P, T]) -> Callable[P, T]:
+def owner_option[**P, T](command: Callable[P, T]) -> Callable[P, T]:
     """Add `--cluster-id` to a command."""
     return click.option(
         "--cluster-id",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cute_logger.client.internal import groups_in_streams
+from cute_logger.client.partitions import stored_name
 from cute_logger.common.units import count_text
 from cute_logger.storage.errors import StorageError
 
@@ -49,6 +50,11 @@ if TYPE_CHECKING:
     help="Restore the stream as of this point; without an archive, as of the backup before it.",
 )
 @click.option("--no-archive", is_flag=True, help="Ignore the archive, and use only the backups.")
+@click.option(
+    "--even-if-repeated",
+    is_flag=True,
+    help="Restore even if groups on a pattern then get the records again.",
+)
 @owner_option
 @server_option
 @json_option
@@ -59,6 +65,7 @@ async def restore_stream(
     target: str | None,
     until: RestorePoint | None,
     no_archive: bool,
+    even_if_repeated: bool,
     cluster_id: str | None,
     server: str | None,
     as_json: bool,
@@ -66,8 +73,10 @@ async def restore_stream(
     """Restore a deleted STREAM from the archive at URL, or the newest backup that contains it.
 
     The archive is replayed up to the deletion, in a copy of the cluster's data under $TMPDIR.
-    Restores all partitions, settings, indexes and group positions. Groups on a pattern get the
-    records again: a warning names them.
+    The stream appears at once, with a new id, and with the offsets, idempotency keys, groups,
+    settings and indexes of the copy. If a group on a pattern would get the records again, the
+    command fails. Each key's records keep their order, also across partitions; for that, a topic's
+    records pass through a compressed file under $TMPDIR. It needs an admin's token.
 
     A pattern, such as 'chat-*', undoes the last `cute stream rm` of such streams.
 
@@ -77,12 +86,13 @@ async def restore_stream(
     If several streams had that name, they are listed and you must choose one with --until.
     """
     from ...backup.stream_planning import plan_stream_restore
-    from ...backup.stream_restoring import restore_streams
+    from ...backup.stream_restoring import check_feature_level, restore_streams
 
     logging.getLogger("cute_logger").setLevel(logging.ERROR)  # as in `restore`
     async with connected_client(server) as client:
         with report_errors(), byte_progress("restoring") as bar:
             location = parse_location(url)
+            await check_feature_level(client)
             owner = chosen_owner(location, cluster_id, (await client.cluster()).cluster_id)
             try:
                 plan = await plan_stream_restore(
@@ -97,10 +107,13 @@ async def restore_stream(
                 )
             except InvalidChoice as error:
                 raise click.UsageError(str(error)) from None
-            results = [each async for each in restore_streams(client, plan, _warn)]
+            restoring = restore_streams(client, plan, _warn, even_if_repeated=even_if_repeated)
+            results = [each async for each in restoring]
         restored = [each for each in results if not isinstance(each, StorageError)]
         groups = await groups_in_streams(client, [each.name for each in restored])
-    positions = {(group.name, each.stream): each for group in groups for each in group.streams}
+    positions = {
+        (group.name, stored_name(each.stream)): each for group in groups for each in group.streams
+    }
     errors = [str(each) for each in results if isinstance(each, StorageError)]
     if not as_json:
         for each in restored:
@@ -123,24 +136,20 @@ def _groups_with_positions(
     restored: RestoredStream, positions: _Positions
 ) -> list[tuple[str, GroupPosition]]:
     """Return the restored stream's groups, each with its position in the cluster."""
-    keys = (
-        (group, each.name)
-        for each in restored.partitions
-        for group in (*(one.group for one in each.groups), *each.kept)
-    )
+    keys = ((each.group, each.partition) for each in restored.groups)
     return [(key[0], positions[key]) for key in sorted(keys) if key in positions]
 
 
 def _result_json(restored: RestoredStream, positions: _Positions) -> dict[str, Any]:
-    placed = {(one.group, each.name): one for each in restored.partitions for one in each.groups}
+    placed = {(each.group, each.partition): each for each in restored.groups}
     groups = []
     for group, each in _groups_with_positions(restored, positions):
-        one = placed.get((group, each.stream))
-        offset, opened = (one.offset, one.open) if one else (each.offset, ())
+        one = placed[group, stored_name(each.stream)]
+        offset, opened = (each.offset, []) if restored.is_repeat else (one.offset, one.open)
         groups.append({"group": group, "stream": each.stream, "offset": offset, "open": opened})
     return {
         "stream": restored.name,
-        "records": sum(each.records for each in restored.partitions),
+        "records": restored.record_count,
         "backup": time_text(restored.timestamp),
         "groups": groups,
         "pattern_groups": [{"group": group, "stream": at} for group, at in restored.pattern_groups],
@@ -150,16 +159,14 @@ def _result_json(restored: RestoredStream, positions: _Positions) -> dict[str, A
 
 def _print_restored(restored: RestoredStream, positions: _Positions) -> None:
     """Print what was restored, and where its groups are in the cluster."""
-    count, when = sum(each.records for each in restored.partitions), time_text(restored.timestamp)
-    is_repeat = count and all(each.was_there and not each.groups for each in restored.partitions)
-    records = count_text(count, "record")
-    if is_repeat:
+    records, when = count_text(restored.record_count, "record"), time_text(restored.timestamp)
+    if restored.is_repeat:
         print(f"{restored.name} already has the {records} as of {when}: nothing was changed")
     else:
         print(f"restored {records} to {restored.name}, as of {when}")
     if restored.lifted:
         print(f"unlike the original, it has no {' or '.join(restored.lifted)}")
     if groups := _groups_with_positions(restored, positions):
-        print("groups are at:" if is_repeat else "groups resume at:")
+        print("groups are at:" if restored.is_repeat else "groups resume at:")
         rows = [(group, each.stream, each.offset, each.lag) for group, each in groups]
         print_table(("GROUP", "STREAM", "OFFSET", "BEHIND"), rows)

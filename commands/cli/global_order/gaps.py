@@ -11,7 +11,7 @@ import click
 from cute_logger.client import Page
 from cute_logger.client.errors import Gap, OffsetTrimmed
 
-ReadPages = Callable[..., AsyncGenerator[Page, None]]
+ReadPages = Callable[..., AsyncGenerator[Page]]
 
 skip_gaps_option = click.option(
     "skip_gaps", "--skip-gaps", is_flag=True, help="Skip removed records instead of failing."
@@ -20,7 +20,7 @@ skip_gaps_option = click.option(
 
 async def pages_skipping_gaps(
     read: ReadPages, stream: str, start: int | None = None, stop: int | None = None, **options: Any
-) -> AsyncGenerator[Page, None]:
+) -> AsyncGenerator[Page]:
     """Yield the pages of `read`, skipping removed records with a note on stderr."""
     while True:
         try:

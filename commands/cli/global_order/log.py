@@ -21,11 +21,11 @@ from cute_logger.client.global_order.pages import in_pieces
 
 from ..option_types import Position
 
-Records = AsyncGenerator[tuple[None, list[Record]], None]
+Records = AsyncGenerator[tuple[None, list[Record]]]
 """Records in the form that `print_all` takes. The partition label is None, because each record
 carries its own stream name.
 """
-Pages = AsyncGenerator[LogPage, None]
+Pages = AsyncGenerator[LogPage]
 
 LATER_RECORDS_TOLD = 500_000
 """Number of records, counted in whole pages, that a read goes on after the first one at or past

@@ -19,7 +19,7 @@ class Deferred(NamedTuple):
     timestamp: int
 
 
-PartitionPages: TypeAlias = AsyncGenerator[Page | SearchPage | Deferred, None]
+PartitionPages: TypeAlias = AsyncGenerator[Page | SearchPage | Deferred]
 
 
 class _Partition:
@@ -53,7 +53,7 @@ class _Partition:
 
 async def merge_by_time(
     partitions: Mapping[str | None, PartitionPages], *, is_reverse: bool
-) -> AsyncGenerator[tuple[str | None, list[Record]], None]:
+) -> AsyncGenerator[tuple[str | None, list[Record]]]:
     """Yield records with their partition's label, merged by timestamp if there are several
     partitions. Of equal times, those of the earlier partition come first.
 

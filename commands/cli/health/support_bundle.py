@@ -24,10 +24,11 @@ from cute_logger.common.plain_text import read_plain
 from cute_logger.node.config import SETTINGS
 from cute_logger.replication.levels import build_version
 
+from ....client.api.streams import StreamCalls
 from ....client.transport.urls import without_password
 from ...health.diagnosis import build_report
 from ...health.survey import Survey, tls_context
-from ..connect import async_command, connected_client, server_option, server_urls
+from ..connect import async_command, describing_client, server_option, server_urls
 from ..option_types import LocalPath
 from .doctor_command import survey_of
 
@@ -91,7 +92,7 @@ def _responses(survey: Survey) -> dict[str, Any]:
 
 async def _fetch_streams(server: str | None) -> Any:
     try:
-        async with connected_client(server) as client:
+        async with describing_client(StreamCalls, server) as client:
             return [asdict(stream) for stream in await client.streams(timeout=RESPONSE_S)]
     except CuteError as error:
         return str(error)

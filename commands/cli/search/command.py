@@ -7,9 +7,11 @@ from typing import Any
 
 import click
 
+from ..changes import advised_command, advising_partition
 from ..connect import (
     async_command,
     connected_client,
+    consistency_option,
     server_option,
     stream_argument,
     strict_option,
@@ -20,16 +22,14 @@ from ..filters import (
     terms_argument,
     warn_of_syntax,
 )
+from ..key_options import all_partitions_option
 from ..option_types import Position, PositionType
 from ..read_command import (
     FORMATS,
     Format,
     Output,
-    consistency_option,
     format_option,
     json_option,
-    newest_of_key,
-    partitions_of,
 )
 from ..surrounding import context_counts, surrounding_options
 from .plan import FieldQuery, SearchOptions, plan_search
@@ -67,11 +67,7 @@ from .runner import SearchRunner
     "--after", metavar="OFFSET", type=click.IntRange(min=-1), help="Only after this offset."
 )
 @filter_options
-@click.option(
-    "--all-partitions",
-    is_flag=True,
-    help="Search all partitions of a topic, not only the first; matches are merged by timestamp.",
-)
+@all_partitions_option
 @click.option(
     "is_descending", "--desc", "--reverse", is_flag=True, help="Newest first, or largest first."
 )
@@ -99,10 +95,8 @@ async def search(
     contains: str | None,
     excludes: tuple[str, ...] | None,
     ignore_case: bool,
-    all_partitions: bool,
     is_descending: bool,
     count_max: int | None,
-    consistency: str,
     form: Format,
     as_json: bool,
     server: str | None,
@@ -113,18 +107,18 @@ async def search(
     A query is a group of NAME=VALUE terms that must all match; `or` starts another group.
     NAME=A,B matches either value; NAME='"A,B"' matches the text including its comma. NAME!=A
     matches all other records, also those without the field. 'NAME>5' compares numbers, as do >=, <
-    and <=; without the quotes, a shell takes it for a redirection. 'NAME~>5' also compares numbers
-    that are stored as text.
+    and <=; without the quotes, a shell takes it for a redirection.
 
     NAME is an index of the stream, else a member of the records' JSON values, which is scanned
     for. /request/status names a nested member, and header:type a header. A query that scans
     also takes a pattern such as 'logs-*' as STREAM; for one of indexes alone, use `cute read`.
 
-    In a JSON value, a term that is a JSON number, true, false or null is matched as such. To
-    match the text 5, write '"5"', or 5 with --text. With --text, quotes and commas are part of the
-    text.
+    In a JSON value, the term 5 matches both the number and the text, as do true, false and null.
+    For the text alone, write '"5"', or 5 with --text. With --text, quotes and commas are part of
+    the text.
 
-    With --all-partitions, --ge, --lt and --prefix print one partition after another.
+    A topic's matches are merged by timestamp; --ge, --lt and --prefix print one partition after
+    another. --after requires the name of a partition, such as orders@0.
     """
     output = Output(
         "json" if as_json else form, count_max, context_counts(**surrounding), is_descending
@@ -140,13 +134,17 @@ async def search(
         after=after,
         filters=build_filters(None, level, contains, excludes, ignore_case=ignore_case),
         is_text=is_text,
-        all_partitions=all_partitions,
     )
     plan = plan_search(options)
     if isinstance(plan, FieldQuery):
         warn_of_syntax(plan.groups)
     async with connected_client(server) as client:
-        await SearchRunner(client, stream, options, output, consistency).run(plan)
+        with advising_partition(_after_advice):
+            await SearchRunner(client, stream, options, output).run(plan)
+
+
+def _after_advice(partition: str) -> str:
+    return f"--from TIME covers all partitions; with --after, use `cute search {partition}`"
 
 
 @click.command(epilog="Example: cute get users alice --as-of 1000")
@@ -167,23 +165,22 @@ async def get(
     stream: str,
     key: str,
     as_of: int | None,
-    consistency: str,
     form: Format,
     as_json: bool,
     server: str | None,
 ) -> None:
     """Print the newest record of KEY in STREAM. Fails if there is none or it is a tombstone.
 
-    With several partitions, the newest is chosen by timestamp. --as-of is an offset in the first
-    partition, unless STREAM names another, such as clicks@1.
+    On a topic, the newest is the last commit in any partition. --as-of requires the name of a
+    partition, such as users@0.
     """
+
+    def advice(partition: str) -> str:
+        command = advised_command("get", [partition, key], ["--as-of", str(as_of)])
+        return f"for the first partition: {command}"
+
     async with connected_client(server) as client:
-        partitions = [] if as_of is not None else await partitions_of(client, stream)
-        names = [name for name, _ in partitions]
-        if len(names) > 1:
-            told_as, record = await newest_of_key(client, names, key, consistency)
-        else:
-            told_as = None
-            record = await client.get(stream, key, as_of=as_of, consistency=consistency)
-    sys.stdout.buffer.write(FORMATS["json" if as_json else form]([record], told_as))
+        with advising_partition(advice):
+            record = await client.get(stream, key, as_of=as_of)
+    sys.stdout.buffer.write(FORMATS["json" if as_json else form]([record], record.stream))
     sys.stdout.buffer.flush()

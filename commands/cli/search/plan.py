@@ -28,7 +28,6 @@ class SearchOptions:
     after: int | None = None
     filters: Filters = field(default_factory=dict)
     is_text: bool = False
-    all_partitions: bool = False
 
     def bounds(self) -> dict[str, Any]:
         """Return the client's options for `--after`, `--from` and `--to`. Raises UsageError."""
@@ -70,8 +69,6 @@ def plan_search(options: SearchOptions) -> Plan:
     words = options.words
     is_bounded = any(bound is not None for bound in options.bounds().values())
     has_range = any(term is not None for term in (options.ge, options.lt, options.prefix))
-    if options.all_partitions and options.after is not None:
-        raise click.UsageError("--after is an offset in one partition: not with --all-partitions")
 
     if _names_index(words) and not is_bounded:
         if options.eq is None and not has_range:

@@ -10,7 +10,7 @@ from contextlib import suppress
 import msgspec
 
 from cute_logger.client.models.conditions import TermValue
-from cute_logger.common.where import Comparison, Groups, WhereTerm
+from cute_logger.common.where import Comparison, FieldTerm, Groups, WhereTerm
 
 _scalars: msgspec.json.Decoder[TermValue] = msgspec.json.Decoder(str | int | float | bool | None)
 
@@ -26,6 +26,15 @@ def term_values(term: WhereTerm, source: str) -> list[TermValue]:
     return [
         _parse_bare_value(typed, is_json=is_json and not is_text) for typed, is_text in term.values
     ]
+
+
+def keeps_spelling(term: FieldTerm, source: str) -> bool:
+    """Return False if `term_values` would lose a number's text, as that of 1.50 or 1e3."""
+    pairs = zip(term.values, term_values(term, source), strict=True)
+    return all(
+        isinstance(value, str | bytes) or msgspec.json.encode(value).decode() == typed.text
+        for typed, value in pairs
+    )
 
 
 def _parse_bare_value(typed: str, *, is_json: bool) -> TermValue:
@@ -52,7 +61,4 @@ def describe_query(groups: Groups, sources: Mapping[str, str]) -> str:
 
 
 def _format_value(value: TermValue) -> str:
-    shown = json.dumps(value, ensure_ascii=False, default=repr)
-    if isinstance(value, str | bytes):
-        return shown
-    return f"{'the number ' if type(value) in (int, float) else ''}{shown} (for text, use --text)"
+    return json.dumps(value, ensure_ascii=False, default=repr)

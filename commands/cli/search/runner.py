@@ -13,9 +13,8 @@ from typing import Any
 import click
 
 from cute_logger.client import AsyncClient, SearchPage
-from cute_logger.client.api.terms import TypedTerm, is_ambiguous
+from cute_logger.client.api.terms import TypedTerm
 from cute_logger.client.internal import no_record_has_field
-from cute_logger.client.partitions import no_partition_warning
 from cute_logger.common.where import Comparison, FieldTerm, Groups, TermLiteral, source_named
 
 from ..connect import (
@@ -37,7 +36,7 @@ from ..read_command import (
     partitions_of,
 )
 from .plan import FieldQuery, IndexQuery, IndexRange, Plan, SearchOptions
-from .query_text import describe_query, term_values
+from .query_text import describe_query, keeps_spelling, term_values
 
 _PAGE_RECORDS = 1000
 
@@ -50,15 +49,9 @@ class SearchRunner:
     stream: str
     options: SearchOptions
     output: Output
-    consistency: str
 
     async def run(self, plan: Plan) -> None:
         """Print the records that the plan finds."""
-        # A search has its own hint. The warning of its lookup of indexes would name `cute index`.
-        with no_partition_warning():
-            await self._run(plan)
-
-    async def _run(self, plan: Plan) -> None:
         match plan:
             case IndexRange(index):
                 await self._search_index(index)
@@ -77,15 +70,14 @@ class SearchRunner:
         return {
             "order": "desc" if self.output.is_reverse else "asc",
             "limit": min(_PAGE_RECORDS, self.output.count_max or _PAGE_RECORDS),
-            "consistency": self.consistency,
             **self.options.filters,
         }
 
     async def _partition_labels(self) -> list[str | None]:
-        """Return the names of the partitions to search; [None] to search only the stream itself."""
-        if self.options.all_partitions:
-            return [label for _, label in await partitions_of(self.client, self.stream)]
-        return [None]
+        """Return the names of the partitions to merge; [None] to search the stream by its name."""
+        if self.options.after is not None and self.options.after >= 0:
+            return [None]  # which a topic refuses
+        return [label for _, label in await partitions_of(self.client, self.stream)]
 
     async def _scan_pattern(self, groups: Groups | None) -> None:
         warn_of_scanned(groups)
@@ -97,7 +89,6 @@ class SearchRunner:
             self.options.start or Position(),
             self.options.stop,
             is_reverse=self.output.is_reverse,
-            consistency=self.consistency,
             **filters,
         )
         if not await self.output.print(self.client, self.stream, found):
@@ -127,23 +118,17 @@ class SearchRunner:
             pages, labels, is_by_time=options.eq is not None, is_reverse=self.output.is_reverse
         )
         count = await self.output.print(self.client, self.stream, found)
-        if self.output.count_max != 0:
-            await self._explain_index_terms(index, has_matches=count > 0)
+        if self.output.count_max != 0 and not count:
+            await self._explain_index_terms(index)
 
-    async def _explain_index_terms(self, index: str, *, has_matches: bool) -> None:
-        """Note how the terms were interpreted, if nothing matched or their type is ambiguous."""
+    async def _explain_index_terms(self, index: str) -> None:
+        """Note how the terms were interpreted, after nothing has matched."""
         options = self.options
         terms = {"": options.eq, "at least ": options.ge, "less than ": options.lt}
-        is_either = not options.is_text and any(map(is_ambiguous, terms.values()))
-        if has_matches and not is_either:
-            return
         source = await self._source_of(index)
         is_json = source.startswith("value:") and not options.is_text
-        if has_matches and not is_json:
-            return
-        subject = "these records have" if has_matches else "no record has"
         described = _describe_terms(terms, options.prefix, is_json)
-        _print_note(f"{subject} {described} in {source}{_filter_suffix(options.filters)}")
+        _print_note(f"no record has {described} in {source}{_filter_suffix(options.filters)}")
 
     async def _source_of(self, index: str) -> str:
         return (await self.client.index(self.stream, index)).on
@@ -164,13 +149,16 @@ async def _is_scanned(client: AsyncClient, stream: str, groups: Groups | None) -
 def _uses_indexes(groups: Groups | None, indexes: Mapping[str, str]) -> bool:
     terms = [term for group in groups or () for term in group]
     return bool(terms) and all(
-        isinstance(term, FieldTerm) and term.name in indexes and not term.is_negated
+        isinstance(term, FieldTerm)
+        and term.name in indexes
+        and not term.is_negated
+        and keeps_spelling(term, indexes[term.name])
         for term in terms
     )
 
 
 async def _find_matches(
-    pages_of: Callable[..., AsyncGenerator[SearchPage, None]],
+    pages_of: Callable[..., AsyncGenerator[SearchPage]],
     labels: list[str | None],
     *,
     is_by_time: bool,
@@ -182,13 +170,9 @@ async def _find_matches(
         async for part in merge_by_time(partitions, is_reverse=is_reverse):
             yield part
         return
-    needs_hint = labels == [None]
-    async with aclosing(pages_of(partition=None if needs_hint else "all")) as pages:
+    async with aclosing(pages_of()) as pages:
         async for page in pages:
-            if needs_hint and page.partitions:
-                needs_hint = False
-                click.echo("cute: to search every partition, add --all-partitions", err=True)
-            yield None, page.records
+            yield page.stream if page.partitions else None, page.records
 
 
 def _print_note(text: str) -> None:
@@ -214,8 +198,7 @@ async def _search_by_query(
 ) -> None:
     """Print the records that match a query.
 
-    If there are none, or a value was parsed as something other than text, note on stderr how the
-    values were interpreted.
+    If there are none, note on stderr how the values were interpreted.
     """
     indexes = {each.name: each.on for each in await client.indexes(stream)}
     terms = [term for group in groups or () for term in group]
@@ -230,10 +213,7 @@ async def _search_by_query(
         pages = partial(client.query_pages, stream, [], **options, **where)
     found = _find_matches(pages, labels, is_by_time=True, is_reverse=output.is_reverse)
     count = await output.print(client, stream, found)
-    values = [value for term in terms for value in term_values(term, sources[term.name])]
-    if groups and count and not all(isinstance(value, str | bytes) for value in values):
-        _print_note(f"these records have {describe_query(groups, sources)}")
-    elif output.count_max != 0 and not count:
+    if output.count_max != 0 and not count:
         is_bounded = any(options[name] is not None for name in ("after", "from_time", "to_time"))
         wanted = (
             f"has {describe_query(groups, sources)}{_filter_suffix(options)}"
@@ -241,7 +221,7 @@ async def _search_by_query(
             else "matches"
         )
         _print_note(f"no record{' in that range' * is_bounded} {wanted}")
-        await explain_no_match(client, stream, groups, options, indexes=indexes, of_types=False)
+        await explain_no_match(client, stream, groups, options, indexes=indexes)
         required = [t.name for t in terms if isinstance(t, Comparison) or not t.is_negated]
         for name in dict.fromkeys(each for each in required if each not in indexes):
             await _check_field(client, stream, name, options)
@@ -281,11 +261,9 @@ def _describe_term(term: str, is_json: bool) -> str:
     """Describe how a term was interpreted."""
     try:
         parsed = json.loads(term) if is_json else term
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         parsed = term
     if parsed is None or isinstance(parsed, int | float):
-        return (
-            f"{'the number ' if type(parsed) in (int, float) else ''}{term} (for text, use --text)"
-        )
+        return term
     text = parsed if isinstance(parsed, str) else term
     return f"the text {json.dumps(text, ensure_ascii=False)}"

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain, islice
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import click
 import msgspec
 
 from cute_logger.client import Record
+from cute_logger.storage.spooled_merge import SpooledMerge
 
 from ...backup.location import parse_location
 from ...history.catalog import COMMITS, HistoryError, MissingFile, catalogs_in
@@ -24,6 +26,15 @@ if TYPE_CHECKING:
     from ...history.selection import Wanted
 
 _STREAM_FOLDER = re.compile(r"(?:(.*)/)?stream=([^/]+)/*")
+
+_Batch: TypeAlias = tuple[str | None, list[Record]]
+"""Records with the name of their partition, if that is known."""
+
+
+class _Input(NamedTuple):
+    batches: Iterator[_Batch]
+    needs_merge: bool
+    """Whether the batches may be of several partitions."""
 
 
 def is_history_location(file: str) -> bool:
@@ -43,41 +54,80 @@ async def import_history(
 ) -> None:
     """Append the records at `url` from `offset` on that have a timestamp in `times`.
 
-    Each partition keeps its order. `stream` is the source, unless `url` names one.
+    Partitions are merged in commit order. `stream` is the source, unless `url` names one.
     """
     require_extra()
     from ...history.selection import Wanted
-    from ...history.source import content_of
 
     with report_errors():
-        found = _read_history(
-            url, stream, Wanted(times, offset, generations, is_lost_only, skip_gaps)
-        )
-        while batch := await asyncio.to_thread(next, found, None):
-            source, records = batch
-            for record in records:
-                if record.timestamp in times and record.offset >= offset:
-                    encoded = msgspec.msgpack.encode(content_of(record))
+        wanted = Wanted(times, offset, generations, is_lost_only, skip_gaps)
+        found = await asyncio.to_thread(_open, url, stream, wanted)
+        if found.needs_merge:
+            await _import_merged(importing, found.batches, wanted)
+        else:
+            while batch := await asyncio.to_thread(next, found.batches, None):
+                source, records = batch
+                for record, encoded in _encode_wanted(records, wanted):
                     await importing.add_record(record, encoded, source, len(encoded))
-        await importing.send()
+        await importing.send(is_last=True)
 
 
-def _read_history(
-    url: str, stream: str, wanted: Wanted
-) -> Iterator[tuple[str | None, list[Record]]]:
-    """Yield records with the name of their partition; check first that no file is missing."""
+def _encode_wanted(records: Iterable[Record], wanted: Wanted) -> Iterator[tuple[Record, bytes]]:
+    """Yield the wanted records, each with the bytes that identify it."""
+    from ...history.source import content_of
+
+    for record in records:
+        if record.timestamp in wanted.times and record.offset >= wanted.start:
+            yield record, msgspec.msgpack.encode(content_of(record))
+
+
+async def _import_merged(importing: ImportRun, batches: Iterator[_Batch], wanted: Wanted) -> None:
+    """Import by Raft index. History has no order within an entry, so timestamps decide there."""
+    with SpooledMerge[str]() as merge:
+        while batch := await asyncio.to_thread(next, batches, None):
+            source, records = batch
+            assert source is not None
+            for record, encoded in _encode_wanted(records, wanted):
+                merge.add(source, (record.index or 0, record.timestamp), encoded)
+        for source, encoded in merge.first_items():
+            await importing.announce(source, encoded)
+        for source, (index, _), encoded in merge.items():
+            offset, timestamp, key, value, *pairs = msgspec.msgpack.decode(encoded)
+            headers = [(name, text) for name, text in pairs]
+            record = Record(value, key, None, timestamp, offset, headers, index=index or None)
+            await importing.add_record(record, encoded, source, len(encoded))
+
+
+def _open(url: str, stream: str, wanted: Wanted) -> _Input:
+    return _read_file(url, wanted) if os.path.isfile(url) else _read_location(url, stream, wanted)
+
+
+def _read_file(path: str, wanted: Wanted) -> _Input:
+    """Open one of history's files, or a query's result, which can have several partitions."""
     from ...history.parquet import read_single_file
+
+    if wanted.generations or wanted.is_lost_only:
+        option = "--generation" if wanted.generations else "--lost"
+        raise click.UsageError(f"{option} applies to a location, not to a single file")
+
+    def read() -> Iterator[tuple[int | None, list[Record]]]:
+        with open(path, "rb") as file:
+            yield from read_single_file(file)
+
+    rest = read()
+    first = [*islice(rest, 1)]
+    batches = chain(first, rest)
+    if first and first[0][0] is not None:
+        return _Input(((f"@{number}", records) for number, records in batches), needs_merge=True)
+    named = re.match(r"([0-9]+)-[0-9]+-[0-9]{20}\.", os.path.basename(path))
+    source = f"@{named[1]}" if named else None
+    return _Input(((source, records) for _, records in batches), needs_merge=False)
+
+
+def _read_location(url: str, stream: str, wanted: Wanted) -> _Input:
+    """Select a stream's files, and check that none is missing."""
     from ...history.selection import select_files
 
-    if os.path.isfile(url):
-        if wanted.generations or wanted.is_lost_only:
-            option = "--generation" if wanted.generations else "--lost"
-            raise click.UsageError(f"{option} applies to a location, not to a single file")
-        named = re.match(r"([0-9]+)-[0-9]+-[0-9]{20}\.", os.path.basename(url))
-        with open(url, "rb") as file:
-            for partition, records in read_single_file(file):
-                yield (named and f"@{named[1]}") if partition is None else f"@{partition}", records
-        return
     if named := _STREAM_FOLDER.fullmatch(with_slashes(url)):
         url, stream = named[1] or ".", named[2]
     location = parse_location(url)
@@ -96,9 +146,8 @@ def _read_history(
     if wanted.generations and not chosen:
         numbers = " or ".join(map(str, wanted.generations))
         raise HistoryError(f"{stream} has no files of generation {numbers} in that range")
-    for selection in chosen:
-        for records in selection.records():
-            yield selection.catalog.name, records
+    batches = ((each.catalog.name, records) for each in chosen for records in each.records())
+    return _Input(batches, needs_merge=len({each.catalog.name for each in chosen}) > 1)
 
 
 def _warn(message: str) -> None:

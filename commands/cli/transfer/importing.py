@@ -6,51 +6,45 @@ import binascii
 import json
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import click
 import msgspec
-import xxhash
 
-from cute_logger.client import (
-    AsyncClient,
-    ConditionFailed,
-    IdempotencyConflict,
-    Record,
-    StreamInfo,
-    UnknownIdempotencyKey,
-)
-from cute_logger.client.internal import default_timeout_s, treat_trace_headers_as_data
+from cute_logger.client import AsyncClient, Record, StreamInfo
+from cute_logger.client.internal import key_route, require_latest_state, treat_trace_headers_as_data
+from cute_logger.client.partitions import stored_name
 from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import build_record
-from cute_logger.client.transport.transfer_size import TransferSize
+from cute_logger.client.transport.routes import Route
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
+from cute_logger.common.partitioners import DEFAULT_PARTITIONER, Partitioner
 from cute_logger.replication.model.partitions import COPY_RECIPE
+from cute_logger.replication.state.settings import partitioner_of
 
-from ...admin.keys import KeyRouter
+from ...admin.calls import advisory
+from ...admin.keys import require_whole_stream
+from ...admin.selection import is_topic, required_topics
+from ...admin.state_streams import is_compacted
+from ...copying import HELD_BYTES_MAX, BufferedKeys, ConcurrentAppends
 from ...formats.columns import FIELDS
 from ...formats.kcat import parse_kcat_line
 from ..changes import print_note
 from ..output import Counter
-from ..read_command import partitions_of
-from .key_order import EXPORT_ADVICE, KeyOrderCheck
+from .key_hashes import InputHashCheck
+from .key_order import KeyOrderCheck, KeysOutOfOrder
+from .skipped_keys import SkippedKeys
+from .targets import BATCH_BYTES, RESTART_ADVICE, CannotResume, EmptyTarget, Target
 
-BATCH_RECORDS = 1000
-BATCH_BYTES = 1 << 20
-HELD_BYTES_MAX = 16 << 20
-"""Maximum total size of the lines buffered for all partitions before they are sent."""
 BY_KEY_ADVICE = (
     "To send each key to its partition, import into an empty stream with --by-key. These records"
     " stay where they are"
 )
 _RESUME_ADVICE = "to resume, run the import again with the same, complete input"
-_RESTART_ADVICE = (
-    "--by-key does not resume. To start again, use a new stream; or recreate this one, if it has no"
-    " records that you need"
-)
 _ORDERED_SOURCES_MAX = 100_000
-"""Maximum number of the input's partitions whose order is checked."""
+"""Maximum number of the input's partitions whose first line is compared with earlier imports."""
 _PARTITION = re.compile(r"@([0-9]{1,9})\Z")
 
 
@@ -65,13 +59,16 @@ class InvalidKcatMessage(InvalidRecord):
 class EmptyTopic(NamedTuple):
     """The target of an import by key, as `require_empty` has found it."""
 
-    router: KeyRouter
+    route: Route
+    """Its names are the stored ones."""
     partitions: Mapping[str, StreamInfo]
+    is_undecided: bool
+    """True if neither the topic nor the user has chosen a partitioner."""
 
 
 class ImportRun:
     """One run of `cute import`. A line that names a source partition is appended to the target
-    stream's partition with the same number.
+    stream's partition with the same number. Each key's records are stored in the input's order.
     """
 
     def __init__(
@@ -82,12 +79,13 @@ class ImportRun:
         *,
         is_again: bool | None = None,
         by_key: EmptyTopic | None = None,
-        order_advice: str = EXPORT_ADVICE,
+        checks_order: bool = True,
     ) -> None:
         """With `is_again`, start over if an earlier import's first record has been removed.
 
         If it is None, do so only in an empty stream. With `by_key`, keys choose the partitions, and
-        no earlier import is resumed. `order_advice` is for `KeyOrderCheck`.
+        no earlier import is resumed. With `checks_order`, a key's older record must not follow a
+        newer one.
         """
         self._is_again = is_again
         self._by_key = by_key
@@ -95,17 +93,29 @@ class ImportRun:
         treat_trace_headers_as_data(client)  # in a file they tell records apart
         self._stream = stream
         self._count_more = count_more
-        self._targets: dict[str, _Target] = {}
-        self._partitions: list[str] = []
-        """Names of the target stream's partitions; empty until an input line names a source
+        self._targets: dict[str, Target] = {}
+        self._partitions: list[StreamInfo] = []
+        """The target stream's partitions, as found; empty until an input line names a source
         partition.
         """
+        self._begun: set[int] = set()
+        """Numbers of the input's partitions whose first line was seen."""
         self._source_count = 0
         """Lower bound of the source stream's partition count, inferred from the lines read so far.
         """
         self._held_bytes = 0
-        self._order = _OrderCheck()
-        self._key_order = KeyOrderCheck(order_advice)
+        self._buffered_keys = BufferedKeys[str]()
+        self._sender = ConcurrentAppends()
+        self._key_order = KeyOrderCheck(is_by_key=by_key is not None) if checks_order else None
+        self._skipped = SkippedKeys(client)
+        self._is_undecided = by_key is not None and by_key.is_undecided
+        """True until the first append has fixed the topic's partitioner."""
+        self._hashes = InputHashCheck(stream) if self._is_undecided else None
+        self._has_checked_keys = False
+        self.changed_count = 0
+        """Count of keys whose record was skipped, although the stream has changed them since."""
+        self.restored_count = 0
+        """Count of such keys whose record was appended again instead."""
         self.has_several_sources = False
         """Whether the input has records of more than one partition, as a topic's export does."""
 
@@ -117,7 +127,8 @@ class ImportRun:
     @property
     def duplicate_count(self) -> int:
         """Count of records that an earlier import appended, and that the stream still has."""
-        return sum(target.repeated for target in self._targets.values()) - self.removed
+        repeated = sum(target.repeated for target in self._targets.values())
+        return repeated - self.removed - self.restored_count
 
     @property
     def removed(self) -> int:
@@ -126,12 +137,19 @@ class ImportRun:
 
     @contextmanager
     def report_on_failure(self) -> Iterator[None]:
-        """Report how many records were imported if the import ends early for any reason."""
+        """Enclose the import; report how many records were imported if it ends early."""
         try:
-            yield
+            with closing(self._skipped):
+                yield
+        except CannotResume:
+            raise
+        except KeysOutOfOrder:
+            if self.count:
+                print_note(f"{self.count} records were imported before this error")
+            raise
         except BaseException:
             if self.count:
-                advice = _RESUME_ADVICE if self._by_key is None else _RESTART_ADVICE
+                advice = _RESUME_ADVICE if self._by_key is None else RESTART_ADVICE
                 click.echo(f"cute: at least {self.count} records were imported; {advice}", err=True)
             raise
         if 0 < self._source_count < len(self._partitions):
@@ -146,44 +164,119 @@ class ImportRun:
 
     async def add(self, line: bytes) -> None:
         """Buffer a line's record until `send` or a full batch. Raises InvalidRecord."""
-        record, normalized, source = parse_record(line, keeps_index=self._by_key is not None)
-        self._order.examine(source, record.offset)
+        record, normalized, source = parse_record(line, keeps_index=True)
         await self.add_record(record, normalized, source, len(line))
 
     async def add_record(self, record: Record, said: bytes, source: str | None, size: int) -> None:
         """Buffer a record of `size` bytes from the partition `source`; `said` identifies it."""
+        if self._hashes is not None and source is not None:
+            self._hashes.examine(record.key, _partition_number(source))
         if self._by_key is not None:
-            self._key_order.examine(record, source)
-            name = _partition_by_key(self._by_key.router, record.key, source)
+            name = _partition_by_key(self._by_key.route, record.key, source)
+        elif source is None:
+            name = stored_name(self._stream)
+            if record.key is not None and not self._has_checked_keys:
+                await self._note_unrouted_keys()
         else:
-            name = self._stream if source is None else await self._partition_for(source)
-        if name not in self._targets:
-            self._targets[name] = self._new_target(name)
-        target = self._targets[name]
-        self._held_bytes -= target.size
-        await target.add(record, said, size)
-        self._held_bytes += target.size
+            name = await self._partition_for(source, said)
+        if self._key_order is not None:
+            is_table = bool(self._partitions) and is_compacted(self._partitions[0])
+            self._key_order.examine(record, source, name, is_compacted=is_table)
+        if holder := self._buffered_keys.other_holder(record.key, name):
+            self._targets[holder].count_cut(int(self._partitions[0].config["dedupe.max.entries"]))
+            await self._send_partition(holder)
+            self._buffered_keys.release(holder)  # records that still wait are stored, or refused
+        target = self._target(name)
+        if size >= BATCH_BYTES:  # with others it might exceed the limit of a batch
+            await self._send_partition(name, is_last=True)
+        target.add(record, said, size)
+        self._buffered_keys.add(record.key, name)
+        self._held_bytes += size
+        if target.is_full:
+            await self._send_partition(name)
         if self._held_bytes >= HELD_BYTES_MAX:
             await self.send()
 
-    async def send(self) -> None:
-        """Append the buffered records of all partitions."""
-        for target in self._targets.values():
-            await target.send()
-        self._held_bytes = 0
+    async def _note_unrouted_keys(self) -> None:
+        self._has_checked_keys = True
+        if await advisory(is_topic(self._client, self._stream), is_interactive=True):
+            print_note(
+                f"the input names no partitions, so all its keys go to {self._stream}@0."
+                f" {BY_KEY_ADVICE}"
+            )
 
-    def _new_target(self, name: str) -> _Target:
+    async def announce(self, source: str, said: bytes) -> None:
+        """Take the first record of the partition `source` ahead of time, in the input's order.
+
+        Raises CannotResume, which may otherwise come after other partitions' records were appended.
+        """
         if self._by_key is None:
-            return _Target(self._client, name, self._count_more, self._is_again)
-        return _EmptyTarget(self._client, self._by_key.partitions[name], self._count_more)
+            await self._partition_for(source, said)
 
-    async def _partition_for(self, source: str) -> str:
-        """Return the target's partition for a record from the stream `source`, such as clicks@2."""
+    async def send(self, *, is_last: bool = False) -> None:
+        """Append the buffered records of all partitions. `is_last` is for the input's end."""
+        if is_last and self._hashes is not None:
+            self._hashes.finish()
+        sizes = {name: target.size for name, target in self._targets.items() if target.size}
+        if self._by_key is None:
+            for name in sizes:
+                await self._send_partition(name, is_last=is_last)
+        else:
+            await self._sender.send(
+                (size, partial(self._send_partition, name)) for name, size in sizes.items()
+            )
+
+    async def check_skipped_keys(self) -> None:
+        """Compare the skipped records' keys with a compacted stream, after the last `send`.
+
+        With `is_again`, append the input's last record of each key that has changed since.
+        """
+        self.changed_count = await self._skipped.count_changed()
+        if self._is_again:
+            await self._skipped.restore_changed()
+            self.restored_count, self.changed_count = self.changed_count, 0
+
+    async def _send_partition(self, name: str, *, is_last: bool = False) -> None:
+        if self._is_undecided:  # as late as possible, since a fixed partitioner ends the check
+            self._is_undecided = False
+            await key_route(self._client, self._stream)
+        target = self._targets[name]
+        size = target.size
+        await target.send(is_last=is_last)
+        self._held_bytes -= size - target.size
+        if not target.size:
+            self._buffered_keys.release(name)
+
+    def _target(self, name: str) -> Target:
+        if name not in self._targets:
+            self._targets[name] = self._new_target(name)
+        return self._targets[name]
+
+    def _new_target(self, name: str) -> Target:
+        if self._by_key is None:
+            return Target(self._client, name, self._count_more, self._is_again, self._skipped)
+        return EmptyTarget(
+            self._client, self._by_key.partitions[name], self._count_more, self._skipped
+        )
+
+    async def _partition_for(self, source: str, said: bytes) -> str:
+        """Return the target's partition for the line `said` from `source`, such as clicks@2."""
         if not self._partitions:
-            self._partitions = [name for name, _ in await partitions_of(self._client, self._stream)]
-        number, count = _partition_number(source), len(self._partitions)
-        # The remainder keeps the records of a partition, and so those of a key, together.
-        name = self._partitions[number % count]
+            await require_latest_state(self._client)
+            self._partitions = await _describe_partitions(self._client, self._stream)
+        number = _partition_number(source)
+        # The remainder keeps the records of a partition together.
+        partition = self._partitions[number % len(self._partitions)]
+        if number not in self._begun:
+            if len(self._begun) < _ORDERED_SOURCES_MAX:
+                self._begun.add(number)
+                await self._target(partition.name).begin_source(number, said, partition)
+            self._count_source(number, partition.name)
+        return partition.name
+
+    def _count_source(self, number: int, name: str) -> None:
+        """Note that the input has the partition `number`, whose records go to `name`."""
+        count = len(self._partitions)
         if number >= count >= self._source_count:
             rule = "all others" if count == 1 else f"partition N to N modulo {count}"
             self._print_counts(
@@ -194,7 +287,6 @@ class ImportRun:
         if self._source_count not in (0, number + 1):
             self.has_several_sources = True
         self._source_count = max(self._source_count, number + 1)
-        return name
 
     def _print_counts(self, text: str) -> None:
         count = len(self._partitions)
@@ -203,261 +295,46 @@ class ImportRun:
         click.echo(f"cute: {self._stream} has {has}, and {text}{advice}", err=True)
 
 
-async def require_empty(client: AsyncClient, router: KeyRouter) -> EmptyTopic:
-    """Look up the router's partitions. Raises click.ClickException if one has records.
+async def _describe_partitions(client: AsyncClient, stream: str) -> list[StreamInfo]:
+    """Return a stream's partitions in order, or the one that it names. Raises UnknownStream."""
+    info = await client.stream(stream)
+    if "@" in stream or not info.partitions:
+        return [info]
+    return (await required_topics(client, stream))[stream]
+
+
+async def require_empty(
+    client: AsyncClient, stream: str, partitioner: Partitioner | None
+) -> EmptyTopic:
+    """Look up the stream's partitions. Raises click.ClickException if one has records.
 
     An import by key cannot tell which records an earlier one has appended: a partition's lines are
     often the same for different inputs, and change in the middle if the source has grown.
     """
-    partitions = {}
-    for name in router.partitions:
-        info = partitions[name] = await client.stream(name)
+    require_whole_stream(stream)
+    await require_latest_state(client)
+    partitions = {info.name: info for info in await _describe_partitions(client, stream)}
+    for name, info in partitions.items():
         if info.log_start_offset < info.high_watermark:
             raise click.ClickException(
                 f"expected an empty stream for --by-key, got records in {name}. To add records,"
-                f" use `cute produce --by-key`; {_RESTART_ADVICE}"
+                f" use `cute produce`; {RESTART_ADVICE}"
             )
-    return EmptyTopic(router, partitions)
+    chosen = partitioner or partitioner_of(partitions[stream].config)
+    route = Route(chosen or DEFAULT_PARTITIONER, [*partitions])
+    return EmptyTopic(route, partitions, is_undecided=chosen is None and len(partitions) > 1)
 
 
-def _partition_by_key(router: KeyRouter, key: bytes | None, source: str | None) -> str:
+def _partition_by_key(route: Route, key: bytes | None, source: str | None) -> str:
     """Return the key's partition. A record without a key keeps the number of its source."""
     if key is not None or source is None:
-        return router.partition_for(key)
-    return router.partitions[_partition_number(source) % len(router.partitions)]
+        return route.partition_for(key)
+    return route.partitions[_partition_number(source) % len(route.partitions)]
 
 
 def _partition_number(source: str) -> int:
     found = _PARTITION.search(source)
     return int(found[1]) if found else 0
-
-
-class _OrderCheck:
-    """A warning, printed once, that the offsets of one of the input's partitions descend."""
-
-    def __init__(self) -> None:
-        self._last_offsets: dict[str | None, int] = {}
-        self._has_warned = False
-
-    def examine(self, source: str | None, offset: int | None) -> None:
-        """Take the next line's partition and offset; each is None if the line lacks it."""
-        if self._has_warned or not isinstance(offset, int):
-            return
-        previous = self._last_offsets.get(source, offset)
-        if offset < previous:
-            self._has_warned = True
-            partition = "" if source is None else f" of {source}"
-            print_note(
-                f"warning: the input's offsets descend: offset {offset}{partition} follows"
-                f" {previous}. Records are appended in the input's order, so older values can"
-                " replace newer ones, and deleted keys can return. If the input is newest first,"
-                " reverse its lines, as with `tac`, and import it into an empty stream"
-            )
-        elif source in self._last_offsets or len(self._last_offsets) < _ORDERED_SOURCES_MAX:
-            self._last_offsets[source] = offset
-
-
-class _Target:
-    """The part of an import that goes to one partition.
-
-    Each batch's idempotency key is a digest of the partition's lines up to its first record. So a
-    rerun finds each batch again, even if it ends earlier or later this time: a batch ends when the
-    input pauses or ends.
-
-    A slow link moves no batch's end: the batch is appended in parts. A rerun recognizes those by
-    their keys, even if compaction has removed their records.
-
-    An import that starts over, because the earlier one's records were removed, adds that one's
-    first offset to its keys. So it can be resumed in turn.
-    """
-
-    def __init__(
-        self, client: AsyncClient, stream: str, count_more: Counter, is_again: bool | None
-    ) -> None:
-        self.count = 0
-        self.repeated = 0
-        self.removed = 0
-        """Count of the `repeated` records that the stream no longer has."""
-        self.size = 0
-        """Bytes of the lines that are not sent yet."""
-        self._client = client
-        self._stream = stream
-        self._count_more = count_more
-        self._part_size = TransferSize(BATCH_BYTES, default_timeout_s(client))
-        self._has_appended = False
-        """True once this run is past the records of earlier ones."""
-        self._lines = xxhash.xxh3_128()
-        self._keys: list[str] = []
-        """The idempotency key for each buffered record: a digest of all lines up to and including
-        its own.
-        """
-        self._batch: list[Record | bytes | str] = []
-        self._ahead = range(0)
-        """Offsets that an earlier import appended beyond the last record matched so far."""
-        self._is_again = is_again
-        self._suffix = ""
-        """Suffix added to the idempotency keys if the import has started over; otherwise empty."""
-        self._kept_from: int | None = None
-        """Offset below which an earlier import's records count as removed; None until a batch of an
-        earlier import is found.
-        """
-
-    async def add(self, record: Record, said: bytes, size: int) -> None:
-        """Buffer a record, and send the batch once it is full.
-
-        `size` is the input line's length in bytes, and `said` is the normalized line from
-        `parse_record`.
-        """
-        if size >= BATCH_BYTES:  # with others it might exceed the limit of a batch
-            await self.send()
-        self._lines.update(said)
-        self._keys.append(f"import-{self._lines.hexdigest()}")
-        self._batch.append(record)
-        self.size += size
-        if len(self._batch) == BATCH_RECORDS or self.size >= BATCH_BYTES:
-            await self.send()
-
-    async def send(self) -> None:
-        count, size = len(self._batch), self.size
-        start = 0
-        while start < count:
-            end = start + self._part_length()
-            await self._append(self._batch[start:end], self._keys[start:end])
-            start = end
-        self._batch, self._keys, self.size = [], [], 0
-        self.count += count
-        self._count_more(count, size)
-
-    def _part_length(self) -> int:
-        """Return the number of the batch's records that the next append may have."""
-        size = min(self.size, BATCH_BYTES)
-        if not self._has_appended or size <= self._part_size.bytes:
-            return len(self._batch)
-        return max(1, len(self._batch) * self._part_size.bytes // size)
-
-    async def _append(self, batch: list[Record | bytes | str], keys: list[str]) -> None:
-        known = await self._count_matching(batch, self._ahead)
-        self._count_duplicates(self._ahead[:known])
-        self._ahead = self._ahead[known:] if known == len(batch) else range(0)
-        batch, keys = batch[known:], keys[known:]
-        key = keys[0] + self._suffix if keys else ""
-        while batch:
-            try:
-                with self._part_size.measuring():
-                    there = await self._client.produce(self._stream, batch, idempotency_key=key)
-            except IdempotencyConflict:
-                there = await self._client.idempotency_receipt(self._stream, key)
-                is_part = there.count < len(batch)
-                is_same = is_part and await self._is_stored(batch[: there.count], key)
-            else:
-                if not there.duplicate:
-                    self._has_appended = True
-                    return
-                is_same = True
-            if self._kept_from is None and await self._choose_key_suffix(key, there.first_offset):
-                key = keys[0] + self._suffix
-                continue
-            offsets = range(there.first_offset, there.first_offset + there.count)
-            known = len(offsets) if is_same else await self._count_matching(batch, offsets)
-            if known < min(len(batch), len(offsets)):  # another import had the same prefix
-                key += f"-{keys[-1]}"
-                continue
-            self._count_duplicates(offsets[:known])
-            self._ahead = offsets[known:]
-            batch, keys = batch[known:], keys[known:]
-            key = keys[0] + self._suffix if keys else ""
-
-    async def _is_stored(self, records: list[Record | bytes | str], key: str) -> bool:
-        """Return whether the append that has used `key` had exactly these records."""
-        try:
-            await self._client.produce(self._stream, records, idempotency_key=key)
-        except IdempotencyConflict:
-            return False
-        return True
-
-    async def _choose_key_suffix(self, key: str, first: int) -> bool:
-        """Choose the idempotency key suffix after finding that an earlier import appended the batch
-        with `key` at offset `first`. Return True if a suffix is needed.
-
-        An import starts over, under a new suffix, if the earlier records were removed. Reimported
-        records would follow newer ones, so by default this happens only in an empty stream.
-        """
-        info = await self._client.stream(self._stream)
-        is_empty = info.log_start_offset == info.high_watermark
-        # Compaction removes only records that newer ones replace.
-        is_compacted = "compact" in str(info.config.get("cleanup.policy"))
-        self._kept_from = 0 if is_compacted and not is_empty else info.log_start_offset
-        while first < info.log_start_offset and not self.count:
-            suffix = f"-after-{first}"
-            try:
-                first = (
-                    await self._client.idempotency_receipt(self._stream, key + suffix)
-                ).first_offset
-            except UnknownIdempotencyKey:
-                if self._is_again or (is_empty and self._is_again is None):
-                    self._suffix = suffix
-                    told = f"an earlier import into {self._stream} was removed; importing again"
-                    click.echo(f"cute: {told}", err=True)
-                break
-            self._suffix = suffix
-        return bool(self._suffix)
-
-    def _count_duplicates(self, offsets: range) -> None:
-        self.repeated += len(offsets)
-        self.removed += len(offsets) - len(self._retained_offsets(offsets))
-
-    def _retained_offsets(self, offsets: range) -> range:
-        return range(max(offsets.start, self._kept_from or 0), offsets.stop)
-
-    async def _count_matching(self, batch: list[Record | bytes | str], offsets: range) -> int:
-        """Return how many leading records of `batch` equal the stream's records at `offsets`.
-
-        Removed records cannot be compared, and count as equal.
-        """
-        offsets = offsets[: len(batch)]
-        kept = self._retained_offsets(offsets)
-        known = len(offsets) - len(kept)
-        if not kept:
-            return known
-        async for page in self._client.read_pages(self._stream, kept.start, kept.stop):
-            for record in page.records:
-                if _content(record) != _content(batch[known]):
-                    return known
-                known += 1
-        return known
-
-
-class _EmptyTarget(_Target):
-    """A partition that was empty when the import began, so that there is nothing to resume.
-
-    The client gives each append a random idempotency key, which makes its own retries safe. Each
-    append must directly follow the last, or it could replace another writer's newer values, or
-    repeat the records of an import that began at the same time.
-    """
-
-    def __init__(self, client: AsyncClient, found: StreamInfo, count_more: Counter) -> None:
-        super().__init__(client, found.name, count_more, is_again=None)
-        self._stream_id = found.id
-        self._next_offset = found.high_watermark
-
-    async def _append(self, batch: list[Record | bytes | str], keys: list[str]) -> None:
-        try:
-            with self._part_size.measuring():
-                receipt = await self._client.produce(
-                    self._stream, batch, if_offset=self._next_offset, stream_id=self._stream_id
-                )
-        except ConditionFailed as error:
-            raise click.ClickException(
-                f"another writer has changed {self._stream} during the import. If that is another"
-                f" import, it may still succeed; {_RESTART_ADVICE}"
-            ) from error
-        self._next_offset = receipt.last_offset + 1
-        self._has_appended = True
-
-
-def _content(record: Record | bytes | str) -> tuple[object, ...]:
-    assert isinstance(record, Record)
-    return record.key, record.value, *record.header_list
 
 
 def _parse_object(line: bytes) -> tuple[dict[str, Any], bytes]:
@@ -466,13 +343,18 @@ def _parse_object(line: bytes) -> tuple[dict[str, Any], bytes]:
         shape = json.loads(line)
         if isinstance(shape, dict):
             _stringify_fields(shape, line)
+            if isinstance(source := shape.get("stream"), str):
+                shape["stream"] = stored_name(source)  # as in the lines of earlier imports
         encoded = json.dumps(shape, ensure_ascii=False).encode() + b"\n"
     except json.JSONDecodeError as error:
         raise InvalidRecord(f"invalid JSON at character {error.pos + 1}") from error
     except RecursionError as error:
         raise InvalidRecord("JSON is nested too deeply") from error
     except UnicodeDecodeError as error:
-        raise InvalidRecord(f"invalid UTF-8 at byte {error.start + 1}") from error
+        raise InvalidRecord(
+            f"invalid UTF-8 at byte {error.start + 1}; for another encoding, add --rows and"
+            " --encoding"
+        ) from error
     except UnicodeEncodeError as error:
         raise InvalidRecord("unpaired surrogate") from error
     except msgspec.DecodeError as error:

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from cute_logger.client import Record
 from cute_logger.node.json_fields import raw_fields
+from cute_logger.node.log_lines.unicode import as_utf_8
 
+from ...formats.csv_layout import columns_in
 from ...formats.detection import is_exported_record, is_multiline_json
-from ...formats.rows import columns_in
 from ..lines import suggested_command
 from ..output import escape_controls
 from .fields import FieldExtractor
@@ -87,7 +88,7 @@ class LineRecords:
         if self._fields is None:
             return [*lines] if self._key is None else [Record(line, self._key) for line in lines]
         records = (
-            self._fields.record_of(line, number) for number, line in numbered if line.strip()
+            _record_of(self._fields, line, number) for number, line in numbered if line.strip()
         )
         if self._key is None:
             return [*records]
@@ -175,6 +176,16 @@ class LineRecords:
             else:
                 self._blank += 1
         return records
+
+
+def _record_of(fields: FieldExtractor, line: bytes, number: int) -> Record:
+    try:
+        return fields.record_of(line, number)
+    except click.ClickException as error:
+        if as_utf_8(line)[1]:
+            raise
+        advice = "the line is not UTF-8, so add --rows and --encoding"
+        raise click.ClickException(f"{error.message}; {advice}") from error
 
 
 def parse_separator(text: str) -> bytes:

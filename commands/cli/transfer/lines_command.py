@@ -8,24 +8,29 @@ headers if `headers` cannot represent them all.
 
 from __future__ import annotations
 
+import re
 import sys
+from collections.abc import Iterable
 from contextlib import ExitStack, aclosing, suppress
 from functools import partial
 from itertools import count
 
 import click
+import msgspec
 
-from cute_logger.client import StreamExists
-from cute_logger.client.partitions import Partitioner
+from cute_logger.client import Record, StreamExists
+from cute_logger.client.partitions import stored_name
+from cute_logger.common.partitioners import Partitioner
 
-from ...admin.keys import router_for
 from ...formats import LINE_BYTES_MAX
+from ...formats.csv_layout import LayoutOptions
 from ...formats.detection import PLAIN_TEXT, InputFormat, detect_format
 from ...formats.kcat import KCAT_BEGINNING
-from ..changes import advice_on_partitions, print_note
+from ..changes import print_note
 from ..connect import (
     async_command,
     connected_client,
+    consistency_option,
     history_option,
     is_pattern,
     json_option,
@@ -34,15 +39,14 @@ from ..connect import (
 )
 from ..global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
 from ..global_order.log import read_global_order
-from ..key_options import by_key_option, partitioner_option
+from ..key_options import partitioner_option
 from ..lines import open_input, read_lines, report_file, suggested_command
 from ..option_types import LocalPath, Position, PositionType
 from ..output import print_json, progress
 from ..read_command import FORMATS, partitions_of, print_all
 from .from_history import import_history, is_history_location
-from .importing import BY_KEY_ADVICE, ImportRun, InvalidKcatMessage, InvalidRecord, require_empty
-from .key_order import EXPORT_ADVICE, HISTORY_ADVICE
-from .rows import encoding_option, open_rows
+from .importing import ImportRun, InvalidKcatMessage, InvalidRecord, require_empty
+from .rows import check_format_options, format_options, open_rows
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
 """Upper bound of an exported line: JSON spells a control character in six bytes."""
@@ -50,7 +54,7 @@ _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
 """Shell commands that decode the input encodings which `read_lines` supports, for use in suggested
 pipelines.
 """
-_KEY_ADVICE = f"the input names no partitions. {BY_KEY_ADVICE}"
+_ALL_PARTITIONS = re.compile(r"([^*,@]+)@\*")
 
 
 @click.command(
@@ -59,6 +63,7 @@ _KEY_ADVICE = f"the input names no partitions. {BY_KEY_ADVICE}"
     "cute export orders | cute import copy --create",
 )
 @click.argument("stream")
+@consistency_option
 @history_option
 @strict_option
 @skip_gaps_option
@@ -67,35 +72,47 @@ _KEY_ADVICE = f"the input names no partitions. {BY_KEY_ADVICE}"
 async def export(stream: str, history: str | None, skip_gaps: bool, server: str | None) -> None:
     """Print all records of STREAM as JSON Lines, the input format of `cute import`.
 
-    Each line has the offset, key, value, headers and timestamp. Partitions are printed one after
-    another, and each line names its partition. A pattern such as 'orders-*' exports several streams
-    in commit order, and each line names its stream and Raft index. 'orders@*' does so for the
-    partitions of one topic.
+    Each line has the offset, key, value, headers and timestamp. A topic, or a pattern such as
+    'orders-*', is printed in commit order, and each line also names its partition and Raft index.
+    There, the first partition has the topic's own name.
 
     `cute read --json` prints the same format for a range or a filter.
     """
     exported = 0
     async with connected_client(server, history) as client:
-        if is_pattern(stream):
+        if history is None and (topic := _ALL_PARTITIONS.fullmatch(stream)):
+            await client.stream(topic[1])  # a missing topic is an error, unlike an idle pattern
+        if is_pattern(stream) or len(await partitions_of(client, stream)) > 1:
+            if history is not None and not is_pattern(stream):
+                from ...history.replay.client import omit_earlier_topics
+
+                await omit_earlier_topics(client, stream)
             on_gap = "skip" if skip_gaps else "raise"
-            found = read_global_order(
-                client, stream, Position(), consistency="linearizable", on_gap=on_gap
-            )
-            report_file(await print_all(FORMATS["json"], found))
+            found = read_global_order(client, stream, Position(), on_gap=on_gap)
+            report_file(await print_all(_as_exported, found))
             return
         read: ReadPages = (
             partial(pages_skipping_gaps, client.read_pages) if skip_gaps else client.read_pages
         )
         with progress("exported", is_wanted=not sys.stdout.isatty()) as count_more:
-            for name, told_as in await partitions_of(client, stream):
-                async with aclosing(read(name, consistency="linearizable")) as pages:
-                    async for page in pages:
-                        text = FORMATS["json"](page.records, told_as)
-                        sys.stdout.buffer.write(text)
-                        exported += len(page.records)
-                        count_more(len(page.records), len(text))
+            async with aclosing(read(stream)) as pages:
+                async for page in pages:
+                    text = FORMATS["json"](page.records)
+                    sys.stdout.buffer.write(text)
+                    exported += len(page.records)
+                    count_more(len(page.records), len(text))
     sys.stdout.buffer.flush()
     report_file(exported)
+
+
+def _as_exported(records: Iterable[Record], stream: str | None = None) -> bytes:
+    """Format records of the global order with the stored names, as in every earlier export."""
+    return FORMATS["json"](map(_with_stored_name, records))
+
+
+def _with_stored_name(record: Record) -> Record:
+    name = record.stream and stored_name(record.stream)
+    return record if name == record.stream else msgspec.structs.replace(record, stream=name)
 
 
 def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
@@ -132,14 +149,25 @@ def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str
     help="Read records from CSV with a column named value (optionally key, timestamp, headers), or"
     " from JSON in any layout. To store whole rows as values, use `cute produce --rows`.",
 )
-@encoding_option
-@by_key_option
+@format_options
+@click.option(
+    "is_by_key",
+    "--by-key",
+    is_flag=True,
+    help="Send each record to its key's partition, by the topic's setting partitioner.",
+)
 @partitioner_option
 @click.option(
     "is_again",
     "--again",
     is_flag=True,
-    help="Append all records again if the beginning of an earlier import has been removed.",
+    help="Append all records again if the beginning of an earlier import has been removed. In a"
+    " compacted stream, also set the keys that have changed since.",
+)
+@click.option(
+    "--ignore-order",
+    is_flag=True,
+    help="Append a key's older record even after a newer one, whose value it then replaces.",
 )
 @click.option("start", "--from", type=PositionType(), help="History: the first offset or time.")
 @click.option(
@@ -169,9 +197,12 @@ async def import_(
     create: bool,
     is_rows: bool,
     encoding: str | None,
+    separator: str | None,
+    header_line: int | None,
     is_by_key: bool,
     partitioner: Partitioner | None,
     is_again: bool,
+    ignore_order: bool,
     start: Position | None,
     until: int | None,
     generations: tuple[int, ...],
@@ -182,17 +213,20 @@ async def import_(
 ) -> None:
     """Append the records in FILE (or stdin), in the format of `cute export`, to STREAM.
 
-    Records keep their key, value, headers and timestamp, and get new offsets. To resume an
-    interrupted import, run the same command again: records already imported are skipped, as long as
-    the stream retains their idempotency keys (dedupe.window.ms, one day by default). If a trim or
-    retention has removed some of them since, the exit code is 1; an empty stream gets them again,
-    except with --lost.
+    Records keep their key, value, headers and timestamp, and get new offsets. Those of one
+    partition, and those of one key, keep the input's order. The import stops before a key's older
+    record would replace a newer one, as in input that is newest first.
+
+    To resume an interrupted import, run the same command again: records already imported are
+    skipped, as long as the stream retains their idempotency keys (dedupe.window.ms, one day by
+    default). If a trim or retention has removed some of them since, the exit code is 1; an empty
+    stream gets them again, except with --lost. The exit code is also 1 if a compacted stream has
+    changed the key of a skipped record.
 
     A line that names a partition goes to the partition of STREAM with the same number, and any
     other to the first. With --by-key, a line with a key goes to that key's partition. STREAM must
     then be empty and have no other writer, and an interrupted import cannot be resumed. It fails if
-    a key's older record follows a newer one from another partition, so export a topic in commit
-    order, as 'orders@*'.
+    STREAM has no partitioner yet and the input's keys fit another one than murmur2.
 
     FILE can also be the output of `kcat -J`; or a location of `cute history`, its folder
     stream=NAME, or one local Parquet file with its columns.
@@ -201,8 +235,8 @@ async def import_(
     if offset < 0:
         raise click.UsageError(f"--from: expected a time or an offset from 0 on, got {offset}")
     times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
-    if encoding is not None and not is_rows:
-        raise click.UsageError("--encoding needs --rows")
+    layout = LayoutOptions(separator, header_line)
+    check_format_options(encoding, layout, is_rows=is_rows)
     _check_key_options(partitioner, is_by_key=is_by_key, is_again=is_again)
     if is_history_location(file) and is_rows:
         raise click.UsageError("--rows applies to CSV and JSON, not to history")
@@ -220,22 +254,30 @@ async def import_(
                 source = stack.enter_context(open_input(file))
                 if is_rows:
                     source = stack.enter_context(
-                        open_rows(source, binary=KCAT_BEGINNING, as_records=True, encoding=encoding)
+                        open_rows(
+                            source,
+                            binary=KCAT_BEGINNING,
+                            as_records=True,
+                            encoding=encoding,
+                            layout=layout,
+                        )
                     )
             if create:
                 with suppress(StreamExists):  # with other settings
                     await client.create_stream(stream)
             by_key = None
             if is_by_key:
-                router = await router_for(client, stream, None, partitioner or "murmur2")
-                by_key = await require_empty(client, router)
-            stack.enter_context(advice_on_partitions(_KEY_ADVICE))
+                by_key = await require_empty(client, stream, partitioner)
             count_more = stack.enter_context(progress("imported"))
             # Recovered records that a trim has removed are in history, and would be replayed twice.
             again = is_again if is_again or is_lost_only else None
-            advice = HISTORY_ADVICE if is_history_location(file) else EXPORT_ADVICE
             importing = ImportRun(
-                client, stream, count_more, is_again=again, by_key=by_key, order_advice=advice
+                client,
+                stream,
+                count_more,
+                is_again=again,
+                by_key=by_key,
+                checks_order=not ignore_order,
             )
             with importing.report_on_failure():
                 if is_history_location(file):
@@ -251,6 +293,7 @@ async def import_(
                     )
                 else:
                     await _import_lines(importing, source, file, is_rows)
+                await importing.check_skipped_keys()
     _print_totals(importing, stream, as_json=as_json)
 
 
@@ -276,6 +319,11 @@ def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
             f"{removed} of the records are not in {stream}: they were imported earlier, and a trim"
             " or retention has removed them. Use --again to append all records after the"
             " existing ones"
+        )
+    if changed := importing.changed_count:
+        raise click.ClickException(
+            f"{changed} of the input's keys have changed in {stream} since an earlier import of the"
+            " same records, which this one has skipped. Use --again to give them the input's values"
         )
     if not importing.count:
         print_note("nothing was appended: the input has no records")
@@ -306,7 +354,7 @@ async def _import_lines(importing: ImportRun, source: int, file: str, is_rows: b
                     await _import_line(importing, number, line, some, file, forms, is_rows)
             if not some:
                 await importing.send()
-        await importing.send()
+        await importing.send(is_last=True)
 
 
 async def _import_line(
@@ -339,6 +387,7 @@ async def _import_line(
         programs += [form.program] if form.program else []
         command = suggested_command(file, programs, ("import", form.command))
         command += " --rows" if form.is_rows else ""
+        command += " --encoding NAME" if form.needs_encoding else ""
         what = "its records" if form.command == "import" else "each value"
         if form.command == "produce" and form != PLAIN_TEXT:
             what += ", without a key and with the current time unless you add --key-field NAME"

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import Any
 
-from cute_logger.client import AsyncClient, Client, LogPage, Page
+from cute_logger.client import AsyncClient, Client, LogPage, Page, StreamInfo
 from cute_logger.client.api.partial_results import PartialResults
 from cute_logger.client.api.read_options import ReadOptions
 from cute_logger.client.global_order.options import LogOptions
+from cute_logger.client.global_order.pages import ReadPages
+from cute_logger.client.global_order.topic_reads import TopicPages
 
 from ...backup.location import BackupLocation, InvalidLocation, parse_location
 from ..cluster import Cluster
@@ -28,6 +31,8 @@ class HistoryPages:
         self._nodes, self._notices = nodes, notices
         self._copies = Copies(nodes, location, notices.warn)
         self._streams = StreamPages(nodes, self._copies)
+        self.topic: StreamInfo | None = None
+        """If set, `log_pages` omits the earlier streams of its name."""
 
     async def page(
         self, stream: str, options: ReadOptions, timeout: float | None, *, is_exact: bool
@@ -36,8 +41,20 @@ class HistoryPages:
 
     def log_pages(
         self, options: LogOptions, timeout: float | None = None
-    ) -> AsyncGenerator[LogPage, None]:
-        return LogReader(self._nodes, self._copies, self._notices.report).pages(options, timeout)
+    ) -> AsyncGenerator[LogPage]:
+        reader = LogReader(self._nodes, self._copies, self._notices.report, self.topic)
+        return reader.pages(options, timeout)
+
+    async def topic_pages(
+        self, topic: str, options: LogOptions, timeout: float | None
+    ) -> AsyncGenerator[LogPage]:
+        """Like `log_pages`, for a read by a topic's name."""
+        info = await self._nodes.stream(topic)
+        reader = LogReader(self._nodes, self._copies, self._notices.report, info)
+        async with aclosing(reader.pages(options, timeout)) as pages:
+            async for page in pages:
+                yield page
+                del page  # a wait may follow
 
     def close(self) -> None:
         """Remove the temporary files, without waiting for a reader."""
@@ -62,6 +79,10 @@ class AsyncHistoryClient(AsyncClient):
         super().__init__(urls, **options)
         self._source = HistoryPages(Cluster(self._caller, self._timeout), parsed, self._partial)
 
+    def _new_topic_pages(self, name: str, read: ReadPages, timeout: float | None) -> TopicPages:
+        replay = partial(self._source.topic_pages, name, timeout=timeout)
+        return super()._new_topic_pages(name, replay, timeout)
+
     async def close(self) -> None:
         try:
             await super().close()
@@ -69,10 +90,16 @@ class AsyncHistoryClient(AsyncClient):
             self._source.close()
 
 
+async def omit_earlier_topics(client: AsyncClient, topic: str) -> None:
+    """Make a history client that reads only `topic` omit its predecessors in the global order."""
+    assert isinstance(client, AsyncHistoryClient)
+    client._source.topic = await client.stream(topic)  # noqa: SLF001
+
+
 class HistoryClient(Client):
     """A `Client` that reads trimmed records from the `location` of `cute history copy`.
 
-    Reads, tails and consumers, of one stream or in the global order, include the trimmed records.
+    Reads, tails and consumers, by name or in the global order, include the trimmed records.
     Those of one transaction come by stream name, not in the order of its parts. Records that the
     location lacks too raise Gap; its `facts["why"]` is `expired`, `missing`, `damaged`, or `trim`
     if they were never copied. Searches, queries, counts, `get` and workers cover only the nodes'

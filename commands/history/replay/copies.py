@@ -9,24 +9,20 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic
-from typing import ParamSpec, TypeVar
 
 from cute_logger.client import CuteError, LogGap, Page, Record
 from cute_logger.client.api.read_options import PAGE_RECORDS, ReadOptions
 from cute_logger.client.errors import OffsetTrimmed, Refused, Unavailable, UnknownStream
+from cute_logger.client.partitions import stored_name
 from cute_logger.replication.model.partitions import split_partition
 from cute_logger.storage.errors import StorageError
 
 from ...backup.location import BackupLocation, Folder, UnreachableLocation, UnreadableFile
 from ..catalog import Catalog, Commit
-from ..cluster import Cluster
+from ..cluster import Cluster, has_tombstones
 from .partition import ALL_TIMES, Partition, Step
 from .prefetch import Prefetcher
 from .scratch import Scratch, remove_abandoned
-
-P = ParamSpec("P")
-K = TypeVar("K")
-T = TypeVar("T")
 
 FRESH_S = 60
 """Time after which a reader of a compacted stream looks for new commits."""
@@ -158,19 +154,21 @@ class Copies:
         last, start = copy.partition.last, max(copy.partition.proven_end, copy.log_start)
         if last is None or start >= bounds.high_watermark:
             return False
-        config = (await self._cluster.stream(bounds.stream)).config
+        info = await self._cluster.stream(bounds.stream)
+        if has_tombstones(info, last.stream_id, start):
+            return False
         is_proven = copy.partition.proven_end == last.end
-        if is_proven and not await run(copy.partition.catalog.is_late, last, config):
+        if is_proven and not await run(copy.partition.catalog.is_late, last, info.config):
             return False
         rest = ReadOptions(start, PAGE_RECORDS, stream_id=bounds.stream_id)
         with suppress(OffsetTrimmed):  # the read reports that
-            page = await self._cluster.page(bounds.stream, rest, None, is_exact=True)
+            page = await self._cluster.partition_page(bounds.stream, rest)
             return len(page.records) < page.high_watermark - start
         return False
 
     def warn_of_tombstones(self, name: str, reason: str) -> None:
         self.warn(
-            f"tombstones of {name}",
+            f"tombstones of {stored_name(name)}",
             f"deleted keys of {name} may reappear, since history may lack tombstones that"
             f" compaction has removed: {reason}",
         )
@@ -216,7 +214,7 @@ class Copies:
 
     async def _oldest_record(self, page: Page) -> Record | None:
         options = ReadOptions(limit=1, stream_id=page.stream_id)
-        records = (await self._cluster.page(page.stream, options, None, is_exact=True)).records
+        records = (await self._cluster.partition_page(page.stream, options)).records
         return records[0] if records else None
 
     def _catalog(self, name: str) -> Catalog:
@@ -240,12 +238,17 @@ class Copies:
 
 
 async def read(
-    partition: Partition, offsets: range, times: range, *limits: int, **options: bool
+    partition: Partition,
+    offsets: range,
+    times: range,
+    *limits: int,
+    is_down: bool = False,
+    name: str | None = None,
 ) -> Step:
     """Do what `Partition.read` does, without the steps that only skip."""
     step = Step([], 0, offsets)
     while step.rest and not (step.records or step.hole):
-        step = await run(partition.read, step.rest, times, *limits, **options)
+        step = await run(partition.read, step.rest, times, *limits, is_down=is_down, name=name)
     return step
 
 
@@ -253,7 +256,7 @@ async def first_since(partition: Partition, end: int, since: int) -> Step:
     """Find the first record or hole at or after a time; the result's `rest` starts with it."""
     offsets, times = range(end), range(since, ALL_TIMES.stop)
     while offsets:
-        step = await read(partition, offsets, times, is_named=True)
+        step = await read(partition, offsets, times, name=partition.catalog.name)
         if found := [each for each in step.records if each.timestamp >= since]:
             return Step(found, 0, range(found[0].offset, end))
         if step.hole:
@@ -262,19 +265,19 @@ async def first_since(partition: Partition, end: int, since: int) -> Step:
     return Step([], 0, range(end, end))
 
 
-async def in_parallel(work: Callable[[K], Awaitable[T]], items: Sequence[K]) -> list[T]:
+async def in_parallel[K, T](work: Callable[[K], Awaitable[T]], items: Sequence[K]) -> list[T]:
     found: list[T] = []
     for at in range(0, len(items), _STREAMS_AT_ONCE):
         found += await asyncio.gather(*map(work, items[at : at + _STREAMS_AT_ONCE]))
     return found
 
 
-async def run(work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
+async def run[**P, T](work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> T:
     """Run work at the location on a thread, and raise its errors as the client's."""
     return await _translate_errors(asyncio.to_thread(work, *args, **options))
 
 
-async def run_briefly(work: Callable[[], T], limit_s: float) -> T:
+async def run_briefly[T](work: Callable[[], T], limit_s: float) -> T:
     """Do what `run` does, but give up soon. The thread does not delay the end of the process."""
     result = Future[T]()
     result.set_running_or_notify_cancel()
@@ -292,7 +295,7 @@ async def run_briefly(work: Callable[[], T], limit_s: float) -> T:
         raise Unavailable(f"the location did not respond within {limit_s:g} s") from None
 
 
-async def _translate_errors(work: Awaitable[T]) -> T:
+async def _translate_errors[T](work: Awaitable[T]) -> T:
     try:
         return await work
     except UnreachableLocation as error:

@@ -258,4 +258,4 @@ def _to_records(rows: Any, stream: str | None) -> list[Record]:
     fields += _integers(rows["timestamp"]), _integers(rows["offset"])
     if stream is not None:
         fields += repeat(None), repeat(stream), _integers(rows["raft_index"])
-    return [*map(Record, *fields)]
+    return [*map(Record, *fields, strict=False)]

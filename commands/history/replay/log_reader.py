@@ -16,16 +16,18 @@ from cute_logger.client import LogGap, LogPage, StreamInfo
 from cute_logger.client.api.read_options import to_epoch_ms
 from cute_logger.client.arguments import checked_patterns
 from cute_logger.client.errors import Gap, UnknownStream
-from cute_logger.client.global_order.options import LogOptions
+from cute_logger.client.global_order.options import LogOptions, time_text
 from cute_logger.client.global_order.source import ReadLogPage
 from cute_logger.client.internal import all_gaps
+from cute_logger.client.models.log import stream_number
+from cute_logger.client.partitions import stored_name
 
 from ...admin.state_streams import is_compacted
 from ..cluster import Cluster
 from .copies import FRESH_S, Copies, Copy, first_since, in_parallel, run
 from .filters import Predicate, field_names_of, predicate
 from .merge import Merge, Trimmed, ambiguous_trims
-from .partition import ALL_TIMES, Partition
+from .partition import ALL_TIMES, Partition, time_range
 from .restored import Restores
 
 _SINGLE_REQUESTS_MAX = 64
@@ -34,19 +36,22 @@ _SINGLE_REQUESTS_MAX = 64
 
 class LogReader:
     def __init__(
-        self, cluster: Cluster, copies: Copies, report: Callable[[str, Gap], None]
+        self,
+        cluster: Cluster,
+        copies: Copies,
+        report: Callable[[str, Gap], None],
+        topic: StreamInfo | None = None,
     ) -> None:
-        """`report` is as in `PartialResults`."""
+        """`report` is as in `PartialResults`. With `topic`, omit earlier streams of its name."""
+        self._topic = topic
         self._cluster, self._copies, self._report = cluster, copies, report
         self._restores = Restores(cluster, copies)
-        self._compacted: list[StreamInfo] = []
-        """The trimmed streams that have compaction, or are known to have had it."""
+        self._compacted: dict[str, StreamInfo] = {}
+        """The trimmed streams that have compaction, or are known to have had it, by name."""
         self._listed_index, self._listed_at = 0, 0.0
         """The Raft index and the monotonic time of that list. Beyond it, the reader is live."""
 
-    async def pages(
-        self, options: LogOptions, timeout: float | None
-    ) -> AsyncGenerator[LogPage, None]:
+    async def pages(self, options: LogOptions, timeout: float | None) -> AsyncGenerator[LogPage]:
         """Yield consecutive pages, until the caller stops."""
         self._copies.drop_incomplete()
         read = self._cluster.log_page_reader(options, timeout)
@@ -79,7 +84,7 @@ class LogReader:
             asked = replace(asked, after=max(asked.after, await self._index_before(asked, since)))
         if isinstance(options.until, str | datetime):
             until = to_epoch_ms("until", options.until) or 0
-            asked = replace(asked, until=await self._index_before(asked, until, is_end=True))
+            asked = replace(asked, until=await self._end_index(asked, until))
         page = await read(asked)
         trims, gaps = await self._fill_gaps(page, asked)
         compacted = await self._compacted_copies(page, asked, trims)
@@ -88,7 +93,8 @@ class LogReader:
         page = replace(page, gaps=gaps, _earlier_gaps=[], began=began, after=after)
         if not (trims or compacted):
             return page, None
-        partitions = [each.partition for each in trims] + [each.partition for each in compacted]
+        partitions = [(each.name, each.partition) for each in trims]
+        partitions += [(name, copy.partition) for name, copy in compacted.items()]
         filters = await self._filters(partitions, options)
         retained_from = ALL_TIMES.stop
         if filters and trims:  # the page hides records, which a later trim adds to their entry
@@ -104,6 +110,7 @@ class LogReader:
         """Return the gaps of the nodes' page that the location may fill, and the others."""
         trims, gaps, moved = [], [], []
         found = all_gaps(page) if page.until > page.after else []
+        found = [gap for gap in found if not self._omits(gap)]
         for gap, trim in zip(found, await in_parallel(self._trimmed, found), strict=True):
             is_new = gap.at > page.began
             if trim is not None:
@@ -128,8 +135,22 @@ class LogReader:
             gaps.append(replace(gap, _detail=f"{detail}: start over, or read it alone"))
         return trims, gaps
 
+    def _omits(self, gap: LogGap) -> bool:
+        """Return whether a gap is that of the topic's predecessor; warn if it may have a copy."""
+        topic = self._topic
+        if topic is None or stream_number(gap.stream_id) >= stream_number(topic.id):
+            return False
+        if gap.why == "trim":
+            self._copies.warn(
+                f"predecessor of {topic.name}",
+                f"the replay of {topic.name} omits the history from before it was restored or"
+                " recreated: `cute import --generation` reads that",
+            )
+        return True
+
     async def _trimmed(self, gap: LogGap) -> Trimmed | None:
-        copy = await self._copies.of_gap(gap) if gap.why == "trim" else None
+        is_wanted = gap.why == "trim" and not self._omits(gap)
+        copy = await self._copies.of_gap(gap) if is_wanted else None
         return None if copy is None else Trimmed(gap, copy.partition, copy.log_start)
 
     async def _index_before(self, options: LogOptions, ms: int, *, is_end: bool = False) -> int:
@@ -148,9 +169,21 @@ class LogReader:
                     index = min(index, await run(trim.partition.index_before, step.rest.start))
         return index
 
+    async def _end_index(self, options: LogOptions, ms: int) -> int:
+        """Return the Raft index at which the range of the records before a time ends."""
+        probe = _probe(options)
+        index = await self._index_before(options, ms, is_end=True)
+        for trim in await in_parallel(self._trimmed, (await self._cluster.log_page(probe)).gaps):
+            if trim is not None:
+                index = max(index, await run(_last_index_before, trim, ms))
+        older = replace(probe, after=index, until=time_text(ms), order="desc")
+        while (page := await self._cluster.log_page(older)).more and not page.records:
+            older = replace(older.next_options(page), times=(None, ms))
+        return max([index, *(each.index or 0 for each in page.records)])
+
     async def _compacted_copies(
         self, page: LogPage, options: LogOptions, trims: Sequence[Trimmed]
-    ) -> list[Copy]:
+    ) -> dict[str, Copy]:
         """Return the copies that may have tombstones which compaction has dropped from the page."""
 
         async def copy_of(info: StreamInfo) -> Copy | None:
@@ -160,15 +193,16 @@ class LogReader:
             return None
 
         if page.until <= page.after:
-            return []
+            return {}
         if not self._listed_index or any(each.gap.at > self._listed_index for each in trims):
             self._listed_index, self._listed_at = page.index, monotonic()
             self._compacted = await self._list_compacted(options)
         if page.after >= self._listed_index and not page.more:
-            return []
-        return [*filter(None, await in_parallel(copy_of, self._compacted))]
+            return {}
+        copies = await in_parallel(copy_of, [*self._compacted.values()])
+        return {name: copy for name, copy in zip(self._compacted, copies, strict=True) if copy}
 
-    async def _list_compacted(self, options: LogOptions) -> list[StreamInfo]:
+    async def _list_compacted(self, options: LogOptions) -> dict[str, StreamInfo]:
         async def info_of(name: str) -> StreamInfo | None:
             with suppress(UnknownStream):
                 return await self._cluster.stream(name)
@@ -178,21 +212,24 @@ class LogReader:
             known = self._copies.known(info.id)
             return known is not None and known.partition.was_compacted
 
-        names = (await self._cluster.log_page(replace(_probe(options), after=0))).trimmed
+        trimmed = (await self._cluster.log_page(replace(_probe(options), after=0))).trimmed
+        names = {stored_name(name): name for name in trimmed}
         if len(names) > _SINGLE_REQUESTS_MAX:
             infos = [each for each in await self._cluster.streams([*names]) if each.name in names]
         else:
-            infos = [*filter(None, await in_parallel(info_of, [*names]))]
-        return [each for each in infos if is_compacted(each) or was_compacted(each)]
+            infos = [*filter(None, await in_parallel(info_of, [*trimmed]))]
+        return {
+            names[each.name]: each for each in infos if is_compacted(each) or was_compacted(each)
+        }
 
     async def _filters(
-        self, partitions: Sequence[Partition], options: LogOptions
+        self, partitions: Sequence[tuple[str, Partition]], options: LogOptions
     ) -> dict[str, Predicate]:
         """Return the filter of each stream by name; none if the read has no filter."""
         fields, filters, deleted = field_names_of(options.wanted), {}, []
         report = partial(self._cluster.report_mismatches, options.streams)
-        for partition in partitions:
-            name, indexes = partition.catalog.name, dict(partition.indexes or {})
+        for name, partition in partitions:
+            indexes = dict(partition.indexes or {})
             try:
                 indexes = await self._cluster.indexes(name) if fields else {}
             except UnknownStream:
@@ -223,6 +260,18 @@ class LogReader:
                     " it was an index, filter by its source, such as header:NAME",
                 )
                 return
+
+
+def _last_index_before(trim: Trimmed, ms: int) -> int:
+    """Return the Raft index of the last trimmed record that is older than `ms`, or 0. Blocks."""
+    rest = range(trim.end)
+    while rest:
+        step = trim.partition.read(rest, time_range(None, ms), is_down=True, name=trim.name)
+        for record in step.records:
+            if (record.timestamp or 0) < ms:
+                return record.index or 0
+        rest = step.rest
+    return 0
 
 
 def _probe(options: LogOptions) -> LogOptions:

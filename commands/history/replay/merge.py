@@ -3,8 +3,7 @@
 The files lack the order of streams within a Raft entry. An entry's trimmed records therefore come
 first, by stream name, and then those of the nodes. A position among them is
 `INDEX.WHOLE.0.COUNT`, which precedes the nodes' records of that entry. WHOLE is 1 if there are
-none, so that no later trim can change the meaning of COUNT. Release 0.6.0 always writes 0 there,
-and accepts both.
+none, so that no later trim can change the meaning of COUNT. With 0, there may or may not be any.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import heapq
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from itertools import chain
 from math import inf
 from operator import attrgetter
@@ -23,6 +22,7 @@ from cute_logger.client import LogGap, LogPage, Record
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.internal import batches_of
 from cute_logger.client.models.log import TRIMMED_ENTRY, TRIMMED_PART, position_after, stream_number
+from cute_logger.client.partitions import stored_name
 from cute_logger.storage.errors import StorageError
 
 from .copies import Copy
@@ -43,6 +43,11 @@ class Trimmed(NamedTuple):
     partition: Partition
     end: int
     """The log start offset, read after the gap; the nodes' page has every later record."""
+
+    @property
+    def name(self) -> str:
+        """The name that the nodes give the partition, and so that of its records."""
+        return self.gap.stream or self.partition.catalog.name
 
     def has_entry(self, index: int) -> bool:
         """Return whether records of this Raft entry are trimmed."""
@@ -90,20 +95,22 @@ class Merge:
         page: LogPage,
         options: LogOptions,
         trims: Sequence[Trimmed],
-        compacted: Sequence[Copy],
+        compacted: Mapping[str, Copy],
         filters: Mapping[str, Predicate],
         retained_from: int,
         warn_of_tombstones: Callable[[str, str], None],
     ) -> None:
-        """`compacted` supplies the tombstones that the nodes have dropped. From the Raft index
-        `retained_from` on, the nodes may have records that the page's filter hides.
+        """`compacted` supplies the tombstones that the nodes have dropped. It and `filters` are by
+        the names that records get. From the Raft index `retained_from` on, the nodes may have
+        records that the page's filter hides.
         """
         self._page, self._options, self._filters = page, options, filters
         self._times = time_range(*options.times)
         self._compacted, self._warn_of_tombstones = compacted, warn_of_tombstones
         self._retained_from = retained_from
         self._step_bytes = min(_AHEAD_BYTES // (len(trims) + len(compacted)), _PAGE_BYTES // 4)
-        self._trims = sorted(trims, key=lambda each: each.gap.stream or "")
+        # Stored positions count in this order.
+        self._trims = sorted(trims, key=lambda each: stored_name(each.name))
         self._is_down = options.order == "desc"
         self._gaps = {(gap.stream_id, gap.why): gap for gap in page.gaps}
         self._decoded_bytes = self._record_bytes = 0
@@ -177,13 +184,7 @@ class Merge:
         gap = self._overtaken
         if gap is None or record.stream != gap.stream or record.offset < offset:
             return None
-        # Release 0.6.0 resumes only by a count here, which cannot cover other streams' records.
-        is_first_batch = not number and self._resumed_trims == 1
-        return (count, source) if is_first_batch else (number, gap.stream_id or "")
-
-    @cached_property
-    def _resumed_trims(self) -> int:
-        return sum(each.has_entry(self._resumed.entry) for each in self._trims)
+        return number, gap.stream_id or ""
 
     def _retained(self, batches: dict[int, tuple[int, str]]) -> Iterator[Record]:
         """Yield the nodes' records with the dropped tombstones; note their `_batches` by `id`."""
@@ -191,8 +192,8 @@ class Merge:
         for pair in self._kept[:: -1 if self._is_down else 1] if self._compacted else ():
             by_stream.setdefault(pair[1][1], []).append(pair)
         dropped = [
-            self._tombstones(each, by_stream.get(each.partition.stream_id, []))
-            for each in self._compacted
+            self._tombstones(name, copy, by_stream.get(copy.partition.stream_id, []))
+            for name, copy in self._compacted.items()
         ]
         for record, batch in heapq.merge(
             self._kept, *dropped, key=lambda pair: position_after(*pair), reverse=self._is_down
@@ -201,17 +202,17 @@ class Merge:
             yield record
 
     def _tombstones(
-        self, copy: Copy, kept: Sequence[tuple[Record, tuple[int, str]]]
+        self, name: str, copy: Copy, kept: Sequence[tuple[Record, tuple[int, str]]]
     ) -> Iterator[tuple[Record, tuple[int, str]]]:
         """Yield a stream's tombstones that are not among `kept`, its records by offset.
 
         Each joins the batch of a neighbour in its entry, so that the stream stays in order.
         """
         partition, resumed = copy.partition, self._resumed
-        name, stream_id = partition.catalog.name, partition.stream_id or ""
+        stream_id = partition.stream_id or ""
         # Of an entry that spans several pages, the others may have any record.
         split = _Within.parse(self._page.within).entry, resumed.entry if self._is_down else 0
-        for record in self._copied_tombstones(copy):
+        for record in self._copied_tombstones(name, copy):
             at = bisect_left(kept, record.offset, key=lambda pair: pair[0].offset)
             if record.index in split or (at < len(kept) and kept[at][0].offset == record.offset):
                 continue
@@ -225,16 +226,16 @@ class Merge:
             if not self._filters or self._filters[name](record):
                 yield record, (number, stream_id)
 
-    def _copied_tombstones(self, copy: Copy) -> Iterator[Record]:
+    def _copied_tombstones(self, name: str, copy: Copy) -> Iterator[Record]:
         """Yield the location's tombstones in the page's range, beyond the trimmed records."""
         partition = copy.partition
         start = self._ends.get(partition.stream_id, copy.log_start)
-        warn = partial(self._warn_of_tombstones, partition.catalog.name)
+        warn = partial(self._warn_of_tombstones, name)
         try:
             if (first := partition.first_own_offset()) > start:
                 warn("its copy has the order from before its restore")
             offsets = range(max(start, first), partition.proven_end)
-            for records in self._steps(partition, offsets, lambda hole: warn(hole.reason)):
+            for records in self._steps(name, partition, offsets, lambda hole: warn(hole.reason)):
                 yield from (each for each in records if each.value is None)
         except (StorageError, OSError) as error:
             if partition.stream_id in self._ends:  # the page needs its trimmed records too
@@ -263,11 +264,12 @@ class Merge:
     def _records_of(self, trim: Trimmed) -> Iterator[list[Record]]:
         """Yield a partition's trimmed records in the page's range, and note its holes there."""
         return self._steps(
-            trim.partition, range(trim.end), partial(self._note, trim), trim.gap.through
+            trim.name, trim.partition, range(trim.end), partial(self._note, trim), trim.gap.through
         )
 
     def _steps(
         self,
+        name: str,
         partition: Partition,
         offsets: range,
         note: Callable[[Hole], None],
@@ -284,9 +286,7 @@ class Merge:
             end = partition.offset_after(self._until) + 1
             offsets = range(offsets.start, min(offsets.stop, end))
         while offsets:
-            step = partition.read(
-                offsets, self._times, bytes_max=size, is_down=is_down, is_named=True
-            )
+            step = partition.read(offsets, self._times, bytes_max=size, is_down=is_down, name=name)
             records, offsets = step.records, step.rest
             self._decoded_bytes += step.size
             self._record_bytes = max(self._record_bytes, step.size // (len(records) or 1))

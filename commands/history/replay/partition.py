@@ -179,7 +179,7 @@ class Partition:
             commit = self._chain.commit_at(offset - 1)
             if commit.last and commit.last.offset < offset:
                 return commit.last.index
-            found = self.read(range(offset), limit=1, is_down=True, is_named=True).records
+            found = self.read(range(offset), limit=1, is_down=True, name=self.catalog.name).records
             return found[0].index if found else self._chain.last_index(commit.number - 1)
 
     def offset_after(self, index: int) -> int:
@@ -212,12 +212,12 @@ class Partition:
         bytes_max: int = 4 << 20,
         *,
         is_down: bool = False,
-        is_named: bool = False,
+        name: str | None = None,
     ) -> Step:
         """Read from the start of `offsets`, or down from their end, within one commit.
 
-        Files and holes outside `times` are skipped; the records are not filtered. With `is_named`
-        they have their stream and Raft index.
+        Files and holes outside `times` are skipped; the records are not filtered. With `name`,
+        they have it as their stream, and their Raft index.
         """
 
         def rest_after(done: range) -> range:
@@ -245,7 +245,6 @@ class Partition:
             files = self._files(commit, wanted)
             if lost := files.lost:  # its offsets are those that no other file has
                 files = self._files(commit, commit.files)
-            name = self.catalog.name if is_named else None
             records, size = files.read(part, limit, bytes_max, name, is_down=is_down)
         if lost and not (records and records[0].offset == first):
             if records:

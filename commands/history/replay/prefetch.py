@@ -8,11 +8,8 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
 
 from ...backup.location import IN_FLIGHT_MAX, READ_AHEAD_BYTES
-
-T = TypeVar("T")
 
 COMMITS_MAX = 32
 """Number of commits by which one partition's files are fetched ahead."""
@@ -43,7 +40,7 @@ class Prefetcher:
         """Return the number of commits of this size that fit into a partition's share."""
         return max(1, min(COMMITS_MAX, self.share(reader) // (commit_bytes + 3 * _REQUEST_BYTES)))
 
-    def submit(self, read: Callable[[], T], size: int = 0) -> Future[T] | None:
+    def submit[T](self, read: Callable[[], T], size: int = 0) -> Future[T] | None:
         """Start a read, unless the budget is used up. It counts while its future is referenced."""
         size += _REQUEST_BYTES
         with self._lock, suppress(RuntimeError):  # it is closed, or no thread can be started
@@ -60,7 +57,7 @@ class Prefetcher:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
 
-def has_succeeded(future: Future[T]) -> bool:
+def has_succeeded[T](future: Future[T]) -> bool:
     """Wait for a read. The reader repeats one that has failed, since the fault may have passed."""
     with suppress(CancelledError):
         return future.exception() is None

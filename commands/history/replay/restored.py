@@ -1,8 +1,9 @@
-"""The records of a deleted stream that `restore-stream` has appended again.
+"""The records of a deleted stream that `restore-stream` has brought back.
 
 A replay includes a stream that was deleted once trims had emptied it. If that was restored from a
-backup, its successor starts with the same records, usually at other offsets. Only their content
-tells, so the deleted stream's replay ends where the successor's first record is found in it.
+backup, its successor starts with the same records; before feature level 10, at other offsets. Only
+their content tells, so the deleted stream's replay ends where the successor's first record is found
+in it.
 """
 
 from __future__ import annotations
@@ -128,9 +129,12 @@ class Restores:
                 return found
             offset = stream.trim.end
         options = ReadOptions(offset, _SAMPLE_RECORDS, stream_id=stream.stream_id)
-        with suppress(UnknownStream, OffsetTrimmed, BeyondHighWatermark):
-            return (await self._cluster.page(stream.name, options, None, is_exact=True)).records
-        return []
+        try:
+            return (await self._cluster.partition_page(stream.name, options)).records
+        except OffsetTrimmed as trimmed:  # a restored stream begins at its original's log start
+            return [] if offset else await self._records_of(stream, trimmed.log_start_offset)
+        except UnknownStream, BeyondHighWatermark:
+            return []
 
 
 def _find_origin(
@@ -161,7 +165,7 @@ def _restored_from(deleted: Partition, firsts: Sequence[Record], holes: list[Hol
 
     def likeness(offset: int) -> tuple[int, bool]:
         records = _sample(deleted, range(offset, deleted.end))
-        count = sum(takewhile(bool, map(_is_same, records, firsts)))
+        count = sum(takewhile(bool, map(_is_same, records, firsts, strict=False)))
         return count, count == len(records)
 
     moment = range(firsts[0].timestamp, firsts[0].timestamp + 1)

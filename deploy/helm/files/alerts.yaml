@@ -494,7 +494,7 @@ groups:
       # streams, the refusals must continue. Expected refusals are ignored, and a full disk has its own alert.
       - alert: CuteStreamRefusals
         expr: >-
-          last_over_time(cute:stream_refused_at{code!~"condition_failed|lease_lost|producer_expired|session_lost|creation_forbidden|disk_full"}[1h])
+          last_over_time(cute:stream_refused_at{code!~"condition_failed|lease_lost|partition_required|producer_expired|session_lost|creation_forbidden|disk_full"}[1h])
           unless last_over_time(cute:stream_refused_at[1h]) <= ignoring (code) group_left () last_over_time(cute:stream_appended_at[1h])
           unless (last_over_time(cute:stream_refused_at[1h]) < time() - 3 * 60 unless ignoring (code) cute:stream_records)
         for: 10m

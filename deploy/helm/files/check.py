@@ -90,7 +90,7 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
     """Compare the names, the signature and, as OpenSSL does, the key identifiers."""
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     with suppress(x509.ExtensionNotFound):
         named = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value

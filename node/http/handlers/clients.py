@@ -75,7 +75,7 @@ async def _ask(request: Request, member: NodeStatus, term: int) -> ClientReport:
         response = await request.server.forwarder.send(
             request, member.http, term, TIMEOUT_S, outgoing
         )
-    except (NotConnected, ResponseLost):
+    except NotConnected, ResponseLost:
         return missed("it does not respond")
     if response.status == HTTPStatus.NOT_FOUND:
         return missed("its version does not count clients")

@@ -23,15 +23,16 @@ from cute_logger.storage.indexes.members import Cell
 from cute_logger.storage.indexes.values import TEXT, TRUE, Value
 
 from ...requests.problems import invalid
-from ...requests.queries import Count, check_field_name, parse_filter
+from ...requests.queries import Count, OnGap, check_field_name, parse_filter
 from ...requests.reads.budget import ScanBudget
 from ...requests.reads.freshness import check_lag, stream_or_catch_up
 from ..bodies import JSON
-from ..request import Request, partitions_of
+from ..request import Request, partitions_of, public_name
 from ..responses import send
 from .search import (
     ParsedTerm,
     TopicQuery,
+    check_partitions,
     find_page,
     parsed_terms,
     position_of,
@@ -65,6 +66,8 @@ class CountQuery(TopicQuery, frozen=True, kw_only=True):
     """Order of the scan; with `desc` the first page counts the newest records."""
     cursor: str | UnsetType = UNSET
     """The `cursor` of the previous page; the other parameters stay the same."""
+    on_gap: OnGap = "refuse"
+    """With `skip`, a range of time that lacks trimmed records is served, instead of refused."""
 
 
 class CountEntry(msgspec.Struct, gc=False):
@@ -96,8 +99,8 @@ class CountPage(msgspec.Struct):
     term: int
     lag_ms: int
     partitions: list[str] | UnsetType
-    """Names of the stream's partitions, if it has several. Without `partition`, only the first
-    is counted."""
+    """Names of the topic's partitions; missing if the request names a partition or a plain stream.
+    """
     terms: list[list[ParsedTerm]] | UnsetType
     """The terms of `where`, in the groups that `or` separates."""
     type_mismatches: list[TypeMismatch] | UnsetType = UNSET
@@ -113,7 +116,7 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
     name, context = request.match_info["stream"], request.context
     wanted, step_ms = parse_filter(query), _parse_step_ms(query.step)
     by = None if query.by is UNSET else check_field_name("by", query.by)
-    number, cursor = position_of(query, query.cursor or None)
+    number, cursor = position_of(request, query, query.cursor or None)
     await wait_for_cursor(request, query, cursor)
     info = await stream_or_catch_up(context, name, query.stream_id)
     asked = QueryRequest(
@@ -124,6 +127,8 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
         filter=wanted,
         count=CountRequest(step_ms, by),
     )
+    if not query.cursor:
+        await check_partitions(request, query, asked.from_ms, query.on_gap)
     replica = context.live_replica()
     budget = ScanBudget(context, request.caller, wanted, is_count=True)
     search = partial(replica.indexes.query, asked=asked, limit=0, bytes_max=0, budget=budget)
@@ -131,7 +136,7 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
         result = await find_page(request, query, search, number, cursor)
         check_lag(query, result.lag_ms)
         page = CountPage(
-            result.partition or name,
+            public_name(request, result.partition or name),
             result.id,
             [],
             result.cursor,
@@ -140,7 +145,7 @@ async def count_records(request: Request, query: CountQuery) -> web.StreamRespon
             result.index,
             result.term,
             result.lag_ms,
-            partitions_of(request, name),
+            partitions_of(request),
             parsed_terms(request, result.partition or name, query.where),
             listed_mismatches(budget.mismatches),
         )

@@ -70,7 +70,7 @@ class GroupDetails:
         topics = {topic for topic, _ in owned}
         visible = {topic for topic in topics if self._caller.may("read", stream=topic)}
         names = [partition_name(topic, number) for topic, number in owned if topic in visible]
-        return replace(member, partitions=names)
+        return replace(member, partitions=[*map(self._replica.topics.public_name, names)])
 
     async def _charge(self, rows: int) -> None:
         """Count work, and pause if the step is full. Raises NotReady."""

@@ -44,6 +44,8 @@ async def livez(request: Request) -> web.Response:
 async def readyz(request: Request) -> web.Response:
     """Check that the node has a leader, has caught up, and is not stalled.
 
+    After a restore or forced recovery, a majority of the voters must also have joined.
+
     If not, `reason` says why, and `waits_for` names the required nodes that are missing. A node
     that is repairing damaged records serves all other records, and lists the damage as `damaged`. A
     learner that has lost its leader stays ready for local reads, and reports `lag_ms`. On a node
@@ -59,13 +61,17 @@ async def readyz(request: Request) -> web.Response:
         if reason is not None:
             raise Problem("not_ready", "this node is not ready")
         return respond(request, Ready("ready"))
+    replica = context.replica
+    damaged = replica.status.damaged_ranges(DAMAGED_MAX) if replica is not None else []
     if reason is not None:
-        waits_for = context.replica.status.waits_for() if context.replica is not None else {}
+        waits_for = replica.status.waits_for() if replica is not None else {}
         detail = f"this node is not ready: {reason}"
         if waits_for:
             detail += "; waiting for " + ", ".join(f"{n} ({why})" for n, why in waits_for.items())
-        raise Problem("not_ready", detail, reason=reason, waits_for=waits_for)
-    damaged = context.live_replica().status.damaged_ranges(DAMAGED_MAX)
+        refusal = Problem("not_ready", detail, reason=reason, waits_for=waits_for)
+        if damaged:  # it may be what keeps the awaited voters from joining
+            refusal.facts["damaged"] = damaged
+        raise refusal
     return respond(request, Ready("ready", damaged, lag_ms))
 
 

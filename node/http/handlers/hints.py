@@ -7,6 +7,7 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 
 from cute_logger.common.filter_hints import SAMPLE_BYTES, SAMPLE_RECORDS, filter_hints
+from cute_logger.replication.state.stream import describe
 
 from ...requests.queries import ReadQuery, StreamQuery, field_filter
 from ...requests.reads.descending import read_page_descending
@@ -40,6 +41,9 @@ async def get_hints(request: Request, query: HintQuery) -> web.Response:
     context, groups = request.context, field_filter(query.where, UNSET)
     await wait_for_consistency(request, query)
     info = await stream_or_catch_up(context, request.match_info["stream"], query.stream_id)
+    if request.covers_topic:
+        partitions = context.live_replica().topics.partitions(info.name)
+        info = describe(max(partitions, key=lambda each: each.segments.last_index))
     newest = ReadQuery(order="desc", limit=SAMPLE_RECORDS, max_bytes=SAMPLE_BYTES)
     page = await read_page_descending(context, request.caller, info, newest)
     page.budget.release()

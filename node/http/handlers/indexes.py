@@ -53,6 +53,8 @@ class AllIndexes(msgspec.Struct):
 async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web.Response:
     """Create a secondary index of a stream, or change its kind.
 
+    On a topic, every partition gets it, all or none.
+
     Every node builds its own copy while appends continue. If an index of this name has a different
     `on`, the request is refused unless `replace` is 1. Any change requires the role `admin`.
     """
@@ -62,8 +64,8 @@ async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web
         # Nothing is proposed: the command would recreate an index that is being dropped.
         await replica.reads.barrier(timeout_s=query.timeout_ms / 1000)
         with suppress(UnknownStream, UnknownIndex):
-            info = replica.indexes.info(stream, name)
-            if (info.kind, info.on) == (body.kind, body.on):
+            info = replica.indexes.info(stream, name, is_bare=request.target.is_bare)
+            if (info.kind, info.on) == (body.kind, body.on) and not info.missing_in:
                 return respond(request, info)
         request.caller.check("admin")
     try:
@@ -76,6 +78,7 @@ async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web
         body.kind,
         body.on,
         replaces=bool(query.replace),
+        is_bare=request.target.is_bare,
         timeout_s=query.timeout_ms / 1000,
     )
     return respond(request, info, status=201 if created else 200)
@@ -85,7 +88,9 @@ async def delete_index(request: Request, query: WriteQuery) -> web.Response:
     """Remove a secondary index."""
     stream, name = _stream_and_index(request)
     replica = request.context.live_replica()
-    await replica.indexes.drop(stream, name, timeout_s=query.timeout_ms / 1000)
+    await replica.indexes.drop(
+        stream, name, is_bare=request.target.is_bare, timeout_s=query.timeout_ms / 1000
+    )
     return web.Response(status=204)
 
 
@@ -94,7 +99,9 @@ async def get_index(request: Request, query: LevelQuery) -> web.Response:
     stream, name = _stream_and_index(request)
     context = request.context
     await stream_or_catch_up(context, stream)
-    find = partial(context.live_replica().indexes.info, stream, name)
+    find = partial(
+        context.live_replica().indexes.info, stream, name, is_bare=request.target.is_bare
+    )
     info = await find_or_catch_up(context, find, UnknownIndex)
     return respond(request, info)
 
@@ -104,7 +111,7 @@ async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
     stream = request.match_info["stream"]
     context = request.context
     await stream_or_catch_up(context, stream)
-    infos = context.live_replica().indexes.of_stream(stream)
+    infos = context.live_replica().indexes.of_stream(stream, is_bare=request.target.is_bare)
     return respond(request, Indexes(infos))
 
 

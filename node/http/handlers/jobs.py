@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
 from collections.abc import Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from time import perf_counter
-from typing import Annotated, Any, Final, Generic, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 from aiohttp import web
@@ -21,12 +23,12 @@ from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, Worker
 
 from ...requests.budgets import SMALL_BYTES
 from ...requests.listings.body import ListingBody
-from ...requests.names import checked_name
+from ...requests.names import checked_stream
 from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, stream_or_catch_up
-from ...requests.reads.pages import R
+from ...requests.reads.pages import ResponseRecord
 from ...requests.writes.jobs import (
     BYTES_MAX,
     AssignedJobs,
@@ -40,13 +42,16 @@ from ..forwarded_jobs import SHORT_OF_ROOM, jobs_header
 from ..leader_watch import MARGIN_S
 from ..listings import ListingEncoder, respond_with_listing
 from ..origin import FORWARDED
-from ..request import Request, long_poll
+from ..request import Rename, Request, long_poll
 from ..responses import check_room, encode_records, has_room, send, send_encoded
-from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
+from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member, with_public_stream
 from .reads import records_for_response
 
 TAKE_MAX: Final = 1_000
 DELAY_MS_MAX: Final = 366 * 24 * 3600 * 1000
+TOPIC_ADVICE: Final = (
+    "jobs belong to one partition. Send a request for each; Python's `work` covers them all"
+)
 
 Offsets: TypeAlias = Annotated[list[Count], Meta(max_length=10_000)]
 PollId: TypeAlias = Annotated[str, Meta(pattern="^[0-9A-Za-z_-]{8,64}$")]
@@ -100,7 +105,8 @@ class WorkBody(NullAsAbsent, forbid_unknown_fields=True, omit_defaults=True):
     attempts: Annotated[int, Meta(ge=1, le=1_000_000)] | UnsetType | Null = UNSET
     """Attempts after which a record becomes a dead letter; needs `dead_letters`."""
     dead_letters: str | UnsetType | Null = UNSET
-    """Name of the stream for dead letters; needs `attempts`."""
+    """Name of the stream for dead letters; needs `attempts`. A topic gets them in its first
+    partition."""
     poll: PollId | UnsetType | Null = UNSET
     """A new random id for this request, which `abandoned` can name later. A retry with a higher
     number in `Cute-Attempt` releases the jobs of the earlier attempts. The worker must obey the
@@ -112,14 +118,14 @@ class WorkBody(NullAsAbsent, forbid_unknown_fields=True, omit_defaults=True):
     take no more jobs, and their jobs are released; the attempt does not count."""
 
 
-class LeasedJob(msgspec.Struct, Generic[R], frozen=True, gc=False):
+class LeasedJob[R: ResponseRecord](msgspec.Struct, frozen=True, gc=False):
     attempt: int
     """Number of this attempt, from 1."""
     record: R
     """The job's record, as a read returns it."""
 
 
-class Jobs(msgspec.Struct, Generic[R]):
+class Jobs[R: ResponseRecord](msgspec.Struct):
     """The response to a worker: its new jobs, and those that it has lost."""
 
     lease: int | None
@@ -134,9 +140,8 @@ class Jobs(msgspec.Struct, Generic[R]):
     """Offset below which all records are done."""
     term: int
     index: int
-    suspects: list[int] | UnsetType = UNSET
-    """Offsets of the jobs whose previous worker timed out. Missing while a member runs an older
-    build, which does not support `ahead` and `begun`."""
+    suspects: list[int]
+    """Offsets of the jobs whose previous worker timed out."""
     removed: list[RemovedJobs] | UnsetType = UNSET
     """Jobs whose records were removed before they were done; missing if there are none. Only one
     worker of the group gets each report."""
@@ -185,6 +190,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         [ReturnedJobs(each.lease, each.offsets, 0, is_tried=False) for each in body.returned],
         [LeasedJobs(each.lease, each.offsets) for each in body.begun],
         body.ahead,
+        request.target.is_bare,
     )
     dead_letters = _dead_letter_policy(body, stream)
     if dead_letters is not None:
@@ -195,16 +201,30 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
     ]
     wait_s = min(body.wait_ms / 1000, timeout_s / 2) if body.take else 0.0
     polls = _polls(request, body, member)
-    call = WorkerCall(context, work, dead_letters, polls, _Recipient(request, timeout_s), timeout_s)
+    has_reports = any((body.done, body.kept, body.begun, body.failed, body.returned))
+    recipient = _Recipient(request, timeout_s, has_reports=has_reports)
+    call = WorkerCall(context, work, dead_letters, polls, recipient, timeout_s)
     with long_poll(request, kind="member") if wait_s else nullcontext():
         return await call.run(failed, wait_s)
+
+
+def rename_streams(request: Request, raw: bytes, rename: Rename) -> bytes:
+    """Return a worker's body with its stream for dead letters renamed."""
+    codec = msgspec.msgpack if request.content_type == MSGPACK else msgspec.json
+    body = codec.decode(raw.removeprefix(BOM_UTF8), type=WorkBody)
+    if body.dead_letters is UNSET or rename(body.dead_letters, None) == body.dead_letters:
+        return raw
+    return bytes(
+        codec.encode(msgspec.structs.replace(body, dead_letters=rename(body.dead_letters, None)))
+    )
 
 
 class _Recipient:
     """The request of a worker, as a `WorkerCall` needs it."""
 
-    def __init__(self, request: Request, timeout_s: float) -> None:
+    def __init__(self, request: Request, timeout_s: float, *, has_reports: bool) -> None:
         self._request = request
+        self._has_reports = has_reports
         self._is_forwarded = FORWARDED in request.headers
         self._is_follower_short = self._is_forwarded and SHORT_OF_ROOM in request.headers
         self._follower_waits_until = request.began + timeout_s + MARGIN_S
@@ -218,13 +238,18 @@ class _Recipient:
         """Send the response; without room for all jobs, with as many as a small one takes."""
         if assigned.records:
             self._check_in_time()
+        elif not self._has_reports:  # otherwise they were applied, and the next request is refused
+            self._request.context.check_not_topic(self._request.target, TOPIC_ADVICE)
         calls = self._request.context.live_replica().jobs
         described = await self._describe(assigned)
         try:
             return await self._send(call, described, assigned.held_bytes)
         except BaseException:
             if described.removed:
-                calls.return_removal_reports(described.removed)
+                stream = assigned.taken.stream
+                calls.return_removal_reports(
+                    [replace(report, stream=stream) for report in described.removed]
+                )
             raise
 
     async def _send(
@@ -265,6 +290,7 @@ class _Recipient:
         records = await records_for_response(request, [*assigned.records])
         jobs = [LeasedJob(attempts[record.offset], record) for record in records]
         calls = request.context.live_replica().jobs
+        removed = calls.take_removal_reports(taken.group, taken.stream)
         return Jobs(
             taken.lease if jobs else None,
             taken.expires_in_ms,
@@ -273,8 +299,8 @@ class _Recipient:
             taken.offset,
             taken.term,
             taken.index,
-            UNSET if taken.suspects is None else taken.suspects,
-            calls.take_removal_reports(taken.group, taken.stream) or UNSET,
+            taken.suspects,
+            [with_public_stream(request, report) for report in removed] or UNSET,
             assigned.is_ahead or UNSET,
         )
 
@@ -310,9 +336,10 @@ def _dead_letter_policy(body: WorkBody, stream: str) -> DeadLetters | None:
         raise invalid("attempts", "required with dead_letters")
     if isinstance(name, UnsetType):
         raise invalid("dead_letters", "required with attempts, so that no record is dropped")
+    name = checked_stream("dead_letters", name, writes=True).stored
     if name == stream:
         raise invalid("dead_letters", "must differ from the stream that holds the jobs")
-    return DeadLetters(checked_name("dead_letters", name, writes=True), attempts)
+    return DeadLetters(name, attempts)
 
 
 async def list_jobs(request: Request, query: OpenQuery) -> web.StreamResponse:

@@ -10,7 +10,6 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from cute_logger.common.moments import looks_like_seconds
 from cute_logger.replication.errors import ReplicationError
 from cute_logger.storage.batches.batch import build_batch
 
@@ -32,8 +31,10 @@ async def pack_for_relay(
         append = await _pack(request, query, converted)
         if append is None or append.condition is None:
             return append
+        if request.target.has_earlier_meaning:
+            return None  # the relay has no name by which its conditions would cover the topic
         parse_conditions(append.condition)
-    except (Problem, ReplicationError):
+    except Problem, ReplicationError:
         return None
     fits = len(append.batch) + len(append.condition.encode()) <= APPEND_BYTES_MAX
     return append if fits else None
@@ -43,13 +44,15 @@ async def _pack(
     request: Request, query: AppendQuery, converted: Outgoing | None
 ) -> RelayedAppend | None:
     context = request.context
-    stream = request.match_info.get("stream") or request.write.stream or ""
+    stream = request.target.stored
+    if request.target.is_first_partition and not context.live_replica().topics.has_topic_names:
+        return None  # a leader of 0.16.0 needs the bare name, and a newer one a header with it
     raw = (request.body or b"") if converted is None else converted.body
     if len(raw) > APPEND_BYTES_MAX or not context.stream_config(stream):
         return None
     token = None if context.access.is_open else request.token
     append = RelayedAppend(
-        stream=stream,
+        stream=str(request.target),
         batch=raw,
         if_offset=None if query.if_offset is UNSET else query.if_offset,
         condition=None if query.condition is UNSET else query.condition,
@@ -60,6 +63,7 @@ async def _pack(
         request_id=request.id,
         body_bytes=len(raw),
         wants_msgpack=converted is None and request.wants_msgpack,
+        calls=request.write.calls,
     )
     if converted is not None:
         is_first_batch = converted.method == "POST" and CONTINUED not in converted.headers
@@ -78,10 +82,8 @@ async def _with_records(
     request: Request, append: RelayedAppend, body: JsonAppend | MsgpackAppend
 ) -> RelayedAppend | None:
     """Replace the append's batch and conditions by those of a decoded body. Raises Problem."""
-    packed = await packed_append(request.context, append.stream, body)
+    packed = await packed_append(request.context, request.target.stored, body)
     newest, stamp = packed.max_timestamp or 0, packed.producer
-    if newest and looks_like_seconds(newest):
-        return None  # the stream's records decide whether that is a mistake
     batch = build_batch(
         packed.body,
         count=packed.count,

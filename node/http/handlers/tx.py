@@ -5,32 +5,39 @@ from __future__ import annotations
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
 from typing import Annotated
 
 import msgspec
 from aiohttp import web
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, Meta, Raw, UnsetType
 
 from cute_logger.replication.model.partitions import base_stream_name
-from cute_logger.replication.model.types import Append, DoneJobs, OffsetCommit, Transaction
+from cute_logger.replication.model.types import (
+    Append,
+    DoneJobs,
+    OffsetCommit,
+    Transaction,
+    TransactionReceipt,
+)
 
+from ....common.partitions import part_place
 from ...requests.admission.access import Caller
-from ...requests.context import Context
 from ...requests.names import checked_name, checked_position
 from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery
-from ...requests.writes.compression import compress_append
+from ...requests.writes.routing import transact_routed
 from ...stream_settings import RECORDS_MAX
 from ..bodies import MSGPACK, end_work
 from ..body_counts import PARTS_MAX
-from ..request import Request
+from ..request import Rename, Request
 from ..responses import respond
-from .groups import LeaseNumber, Metadata, lease_number
+from .groups import LeaseNumber, Metadata, lease_number, with_public_stream
 from .records import (
     JsonAppend,
     MsgpackAppend,
-    check_timestamp_unit,
     idempotency_key,
     packed_append,
 )
@@ -102,9 +109,40 @@ def appended_streams(request: Request) -> list[str]:
             outline = msgspec.msgpack.decode(raw, type=_Outline)
         else:
             outline = msgspec.json.decode(raw.removeprefix(BOM_UTF8), type=_Outline)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return []
     return [part.stream for part in outline.appends or ()]
+
+
+class _NamedPart(msgspec.Struct, forbid_unknown_fields=True):
+    """A part of any kind, of which only the stream is decoded."""
+
+    stream: str
+    records: Raw | UnsetType = UNSET
+    condition: Raw | UnsetType = msgspec.field(name="if", default=UNSET)
+    producer: Raw | UnsetType = UNSET
+    group: Raw | UnsetType = UNSET
+    offset: Raw | UnsetType = UNSET
+    offsets: Raw | UnsetType = UNSET
+    lease: Raw | UnsetType = UNSET
+    stream_id: Raw | UnsetType = UNSET
+    metadata: Raw | UnsetType = UNSET
+
+
+class _NamedParts(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    appends: Annotated[list[_NamedPart], Meta(max_length=PARTS_MAX)] | None = None
+    commits: Annotated[list[_NamedPart], Meta(max_length=PARTS_MAX)] | None = None
+    jobs: Annotated[list[_NamedPart], Meta(max_length=PARTS_MAX)] | None = None
+
+
+def rename_streams(request: Request, raw: bytes, rename: Rename) -> bytes:
+    """Return a transaction's body with the stream of each part renamed."""
+    codec = msgspec.msgpack if request.content_type == MSGPACK else msgspec.json
+    body = codec.decode(raw.removeprefix(BOM_UTF8), type=_NamedParts)
+    for kind, parts in msgspec.structs.asdict(body).items():
+        for at, part in enumerate(parts or ()):
+            part.stream = rename(part.stream, part_place(kind, at))
+    return bytes(codec.encode(body))
 
 
 def requested_streams(request: Request) -> list[str]:
@@ -115,7 +153,8 @@ def requested_streams(request: Request) -> list[str]:
 async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx) -> web.Response:
     """Append to streams, commit offsets and finish jobs, all or nothing.
 
-    A refusal names the `part` that caused it.
+    A refusal names the `part` that caused it. An append to a topic is split by key, and has a
+    receipt for each partition that gets records.
     """
     key = idempotency_key(request)
     context = request.context
@@ -128,31 +167,37 @@ async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx
         raise invalid("body", "a transaction requires at least one append, commit or job")
     _check_record_count(parts)
     _check_access(request.caller, parts, commits, jobs)
-    appends = [await _build_append(context, part, at) for at, part in enumerate(parts)]
-    done = [DoneJobs(each.group, each.stream, each.lease, each.offsets) for each in jobs]
-    transaction = Transaction(appends, _build_commits(commits), key, done)
-    end_work(request)
-    receipt = await context.live_replica().groups.transact(
-        transaction, timeout_s=query.timeout_ms / 1000
+    appends = [await _build_append(request, part, at) for at, part in enumerate(parts)]
+    transaction = Transaction(
+        appends,
+        _build_commits(request, commits),
+        key,
+        _build_jobs(request, jobs),
+        _bare_positions(request, commits=commits, jobs=jobs),
     )
-    response = respond(request, receipt)
-    response.headers.update(_topic_headers(request, appends))
-    return response
+    receipt = await transact_routed(
+        context, transaction, query.timeout_ms / 1000, partial(end_work, request)
+    )
+    return respond(request, _with_public_names(request, receipt))
 
 
-def _topic_headers(request: Request, appends: Sequence[Append]) -> dict[str, str]:
-    """Return the headers about the first append that went to the first of several partitions."""
-    replica = request.context.replica
-    if replica is None:
-        return {}
-    for append in appends:
-        if (count := replica.reads.partition_count(append.stream)) > 1:
-            headers = {"Cute-Topic": f"{append.stream}={count}"}
-            # Python clients before 0.13.0 would log a warning with a name taken from the path.
-            if not request.wants_msgpack:
-                headers["Cute-Partitions"] = str(count)
-            return headers
-    return {}
+def _bare_positions(
+    request: Request, **lists: Sequence[CommitPart | JobsPart]
+) -> dict[tuple[str, int], str]:
+    return {
+        (name, at): part.stream
+        for name, parts in lists.items()
+        for at, part in enumerate(parts)
+        if request.resolve(part.stream, part_place(name, at)).is_bare
+    }
+
+
+def _with_public_names(request: Request, receipt: TransactionReceipt) -> TransactionReceipt:
+    return replace(
+        receipt,
+        appends=[*map(request.context.with_public_name, receipt.appends)],
+        commits=[with_public_stream(request, commit) for commit in receipt.commits],
+    )
 
 
 def _check_access(
@@ -182,29 +227,35 @@ def _check_record_count(parts: Sequence[JsonPart | MsgpackPart]) -> None:
         raise invalid("appends", f"expected at most {RECORDS_MAX} records in total, got {count}")
 
 
-async def _build_append(context: Context, part: JsonPart | MsgpackPart, at: int) -> Append:
+async def _build_append(request: Request, part: JsonPart | MsgpackPart, at: int) -> Append:
     with _attributed_to("appends", at):
-        stream = checked_name("stream", part.stream, writes=True)
-        append = await packed_append(context, stream, part)
-        await check_timestamp_unit(context, part, append)
-    return await compress_append(context.stream_config(stream), append)
+        given = checked_name("stream", part.stream, writes=True)
+        name = request.resolve(given, part_place("appends", at))
+        return await packed_append(request.context, name.stored, part, routing=name.routing)
 
 
-def _build_commits(parts: Sequence[CommitPart]) -> list[OffsetCommit]:
+def _build_commits(request: Request, parts: Sequence[CommitPart]) -> list[OffsetCommit]:
     pairs: set[tuple[str, str]] = set()
     commits = []
     for at, part in enumerate(parts):
         with _attributed_to("commits", at):
             checked_name("group", part.group, writes=True)
-            checked_position("stream", part.stream, writes=True)
-            if (part.group, part.stream) in pairs:
+            stream = request.resolve(checked_position("stream", part.stream, writes=True)).stored
+            if (part.group, stream) in pairs:
                 raise invalid("stream", "duplicate commit for this group and stream")
-        pairs.add((part.group, part.stream))
+        pairs.add((part.group, stream))
         lease = lease_number(part.lease)
         commits.append(
-            OffsetCommit(part.group, part.stream, part.offset, lease, part.stream_id, part.metadata)
+            OffsetCommit(part.group, stream, part.offset, lease, part.stream_id, part.metadata)
         )
     return commits
+
+
+def _build_jobs(request: Request, parts: Sequence[JobsPart]) -> list[DoneJobs]:
+    return [
+        DoneJobs(part.group, request.resolve(part.stream).stored, part.lease, part.offsets)
+        for part in parts
+    ]
 
 
 @contextmanager

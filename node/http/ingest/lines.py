@@ -180,7 +180,10 @@ def _as_utf_8(content_type: str, body: Bytes) -> Iterator[bytes] | None:
     for name in [*names, declared[1]] if declared else names:
         with suppress(LookupError):
             codecs.lookup(name)
-            return map(str.encode, codecs.iterdecode(slices(body, PIECE_BYTES), name, "replace"))
+            # Bytes that are invalid in a narrow charset pass, to be escaped with their line.
+            errors = "replace" if name.startswith("utf") else "surrogateescape"
+            pieces = codecs.iterdecode(slices(body, PIECE_BYTES), name, errors)
+            return (piece.encode(errors=errors) for piece in pieces)
     return None
 
 

@@ -21,7 +21,7 @@ from cute_logger.replication.model.types import Receipt
 
 from ...config import LOG_BYTES_MAX
 from ...requests.admission.thresholds import TINY_BYTES
-from ...requests.names import STREAM_NAME, checked_name
+from ...requests.names import STREAM_NAME, checked_name, resolve_name
 from ...requests.problems import invalid, to_problem
 from ...requests.queries import AppendQuery, WriteQuery
 from ...requests.reads.freshness import catch_up_before_refusing
@@ -55,7 +55,7 @@ def requested_streams(request: Request) -> list[str]:
 def count_refusal(request: Request, error: Exception, failure: web.Response) -> web.Response:
     """Count a refused request for its stream, and return its response unchanged."""
     assert request.address is not None
-    name = _given_stream(request)[1]
+    name = resolve_name(_given_stream(request)[1]).stored
     stream = name if STREAM_NAME.fullmatch(name) else STREAM
     problem = to_problem(error, writes=True)
     request.context.log_tally.count_refusal(request.address, stream, problem)
@@ -73,7 +73,8 @@ async def store_logs(
 
     `respond` gets the stream's name and the packer, which has the counts. Raises Problem.
     """
-    context, stream = request.context, checked_name(*_given_stream(request), writes=True)
+    request.target = request.resolve(checked_name(*_given_stream(request), writes=True))
+    context, stream = request.context, request.target.stored
     request.caller.check("write", stream=stream)
     request.write.stream = request.slot.stream = stream
     if (request.content_length or 0) > context.log_bytes_max and context.has_caught_up:
@@ -110,7 +111,7 @@ async def store_logs(
             response = await create_stream(request, creating, stream, LOG_STREAM_CONFIG)
             if response.status == 307:
                 return response
-        return await append_all(request, creating, stream, batches, on_stored, has_part_keys=True)
+        return await append_all(request, creating, batches, on_stored, has_part_keys=True)
 
 
 class _Outgrown(Exception):

@@ -64,7 +64,7 @@ async def export_logs(request: Request, query: WriteQuery) -> web.StreamResponse
 
 
 async def _requested_clock(request: Request) -> Clock | None:
-    """Return a clock if formats are to be recognized. Older nodes would refuse a parameter."""
+    """Return a clock if formats are to be recognized."""
     parse, zone = request.headers.get("Cute-Parse"), request.headers.get("Cute-Time-Zone")
     if parse == "auto":
         return await load_clock("Cute-Time-Zone", zone)

@@ -21,7 +21,10 @@ from cute_logger.storage.batches.record import Row
 from ...json_fields import field_ms, field_text, raw_fields
 from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery
-from ...requests.reads.freshness import stream_or_catch_up
+from ...requests.reads.freshness import catch_up_before_refusing, stream_or_catch_up
+from ...requests.writes.appends import SentAppend, checked_append
+from ...requests.writes.late_writes import check_on_leader
+from ...requests.writes.routing import SEVERAL_PARTITIONS, partition_numbers
 from ..bodies import (
     ARRAY,
     JSON,
@@ -60,12 +63,31 @@ async def append_plain(request: Request, query: AppendQuery, kind: str) -> web.S
     if len(batches) == 1 and request.context.live_replica().status.is_leader:
         packed = msgspec.structs.replace(query, key_field=UNSET, time_field=UNSET)
         with suppress(NotLeader, NoLeader):  # nothing was written; `append_all` finds the leader
+            check_on_leader(request.write, stream)
             return await append_records(request, packed, batches[0])
+    if len(batches) > 1 and query.key_field is not UNSET and request.target.is_bare:
+        await _check_one_partition(request, query, batches)
     if batches:
-        return await append_all(request, query, stream, batches, partial(respond, request))
+        return await append_all(request, query, batches, partial(respond, request))
     if not query.create:
         await stream_or_catch_up(request.context, stream)
     return web.Response(status=204)  # a shipper would send a refused empty message forever
+
+
+async def _check_one_partition(request: Request, query: AppendQuery, batches: list[bytes]) -> None:
+    """Refuse a body for several partitions of a topic, before a part of it is stored."""
+    context, topic = request.context, request.target.stored
+    await catch_up_before_refusing(context)
+    if not request.covers_topic:
+        return
+    replica = context.live_replica()
+    routing = await replica.topics.partitioner(topic, timeout_s=query.timeout_ms / 1000)
+    numbers: set[int] = set()
+    for batch in batches:
+        append = await checked_append(context, SentAppend(topic, batch))
+        numbers |= await partition_numbers(replica, append, routing)
+        if len(numbers) > 1:
+            raise replica.topics.partition_required(topic, SEVERAL_PARTITIONS)
 
 
 def convert(kind: str, query: AppendQuery, raw: bytes, packer: Packer) -> None:
@@ -122,7 +144,7 @@ def _refuse_envelope(text: bytes) -> None:
         return
     try:
         records = msgspec.json.decode(text, type=_Envelope).records
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return
     if memoryview(records)[0] == ord("["):
         detail = (
@@ -196,7 +218,7 @@ def _check_json(line: bytes) -> None:
     try:
         try:
             _VALUE.decode(line)
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             json.loads(line.decode(errors="replace"))
     except RecursionError:
         raise ValueError("is nested too deeply") from None

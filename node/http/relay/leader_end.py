@@ -13,15 +13,16 @@ from msgspec import UNSET
 
 from cute_logger.common.rate_limit import rate_limited
 from cute_logger.common.units import KiB
-from cute_logger.replication.errors import ReplicationError, UnknownStream
+from cute_logger.replication.errors import PartitionRequired, ReplicationError, UnknownStream
 
 from ...requests.admission.access import Caller
 from ...requests.admission.time_slices import APPEND_US
 from ...requests.binary_connection import BinaryConnection
 from ...requests.context import Context
-from ...requests.names import checked_key, checked_name
+from ...requests.names import StreamName, checked_key, checked_stream
 from ...requests.problems import Problem, to_problem
 from ...requests.slot import ConnectionSlot
+from ...requests.stalls import Period
 from ...requests.writes.appends import SentAppend
 from ...requests.writes.conditions import parse_conditions
 from ...requests.writes.packed_appends import PackedAppends
@@ -66,6 +67,7 @@ class RelayConnection(BinaryConnection):
         self._slice_wait: asyncio.Task[None] | None = None
         self._replies: list[Reply] = []
         self._reply_bytes = 0
+        slot.input.is_buffered = lambda: bool(self._received)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
@@ -115,7 +117,7 @@ class RelayConnection(BinaryConnection):
             if message is None:
                 return
             is_valid = self._is_from_member(msgspec.msgpack.decode(message, type=Hello))
-        except (ValueError, RecursionError, msgspec.DecodeError, Problem):
+        except ValueError, RecursionError, msgspec.DecodeError, Problem:
             is_valid = False
         self._received.clear()
         if not is_valid or self._slot.is_surplus or len(self._accepted) >= LINKS_MAX:
@@ -123,6 +125,7 @@ class RelayConnection(BinaryConnection):
             return
         self._accepted.add(self)
         self._slot.mark_active()
+        self._slot.input.advance()
         self._write(PREAMBLE)
 
     def _is_from_member(self, hello: Hello) -> bool:
@@ -144,46 +147,51 @@ class RelayConnection(BinaryConnection):
 
     def _process_messages(self) -> None:
         """Begin the appends that have arrived, as many as fit into one time slice."""
-        count, time_slices = 0, self._context.time_slices
+        count, time_slices, period = 0, self._context.time_slices, self._slot.input.period
         while self._received and (items := self._next_message()) is not None:
             self._moves += 1
             for item in items:
                 if not isinstance(item, Departure):
-                    self._begin(item)
+                    self._begin(item, period)
                 elif item.number in self._calls:
                     self._calls[item.number].on_disconnect()
             count += len(items) or 1
             if count >= messages.ITEMS_MAX or time_slices.is_overdrawn:
                 self._wait_for_time_slice()
                 break
+        self._slot.input.advance()
         time_slices.spend(APPEND_US * count)
 
     def _next_message(self) -> Requests | None:
         try:
             message = messages.take_message(self._received)
             return None if message is None else _requests_decoder.decode(message)
-        except (ValueError, RecursionError, msgspec.DecodeError):
+        except ValueError, RecursionError, msgspec.DecodeError:
             self._received.clear()
             self._close_transport()
             return None
 
     # ---- appending
 
-    def _begin(self, append: RelayedAppend) -> None:
+    def _begin(self, append: RelayedAppend, period: Period) -> None:
         context = self._context
         if (caller := self._caller_of(append)) is None:
             self._reply(Reply(append.number, None))
             return
         call = self._calls[append.number] = _Call(append, context=context, charging="at_end")
+        call.period = period
         call.begin(perf_counter())
         try:
             context.check_stopping()
             call.admit(caller)
-            caller.check("write", stream=checked_name("stream", append.stream, writes=True))
-            call.stream = append.stream
+            if append.calls > 1:
+                call.admit_calls(append.calls)
+            name = checked_stream("stream", append.stream, writes=True)
+            caller.check("write", stream=name.stored)
+            call.stream = name.stored
             call.hold(len(append.batch) + len(append.condition or ""))
             call.quota_bytes = append.body_bytes
-            self._submit(call)
+            self._submit(call, name)
         except Exception as error:
             self._finish(call, error)
 
@@ -194,18 +202,19 @@ class RelayConnection(BinaryConnection):
             return None
         try:
             return context.access.caller(token.decode(errors="surrogateescape") if token else None)
-        except (Problem, ReplicationError):
+        except Problem, ReplicationError:
             return None
 
-    def _submit(self, call: _Call) -> None:
+    def _submit(self, call: _Call, name: StreamName) -> None:
         """Queue an append after its producer's earlier ones. Raises Problem."""
         append = call.append
         sent = SentAppend(
-            append.stream,
+            name.stored,
             append.batch,
             append.if_offset,
             parse_conditions(UNSET if append.condition is None else append.condition),
             None if append.key is None else checked_key(append.key, "Idempotency-Key"),
+            name.routing,
         )
         producer = producer_of_batch(sent.raw)
         self._appends.add(
@@ -231,7 +240,7 @@ class RelayConnection(BinaryConnection):
             reply, error = self._error_reply(append, outcome), outcome
         else:
             encode = msgspec.msgpack.encode if append.wants_msgpack else msgspec.json.encode
-            reply = Reply(append.number, 200, encode(outcome))
+            reply = Reply(append.number, 200, encode(self._context.with_public_name(outcome)))
         if reply.status is None:
             call.release()  # it comes again by HTTP
         else:
@@ -243,6 +252,8 @@ class RelayConnection(BinaryConnection):
     def _error_reply(self, append: RelayedAppend, error: Exception) -> Reply:
         if append.creates and isinstance(error, UnknownStream):
             return Reply(append.number, None)  # the creation is audited with the HTTP request
+        if isinstance(error, PartitionRequired):
+            return Reply(append.number, None)  # its routing may be outdated: HTTP tries again
         request_id = self._context.request_id(append.request_id)
         if not isinstance(error, Problem | ReplicationError):
             extra = rate_limited(request_id=request_id)

@@ -188,13 +188,13 @@ class Link(asyncio.Protocol):
                 self.was_accepted = True
                 received.clear()
                 self._flush()
-            elif not PREAMBLE.startswith(received):  # an older node, or an HTTP proxy
+            elif not PREAMBLE.startswith(received):  # an HTTP proxy
                 self._close()
             return
         try:
             while (message := messages.take_message(received)) is not None:
                 self._on_replies(_replies_decoder.decode(message))
-        except (ValueError, msgspec.DecodeError):
+        except ValueError, msgspec.DecodeError:
             self._close()
 
     def _on_replies(self, message: Replies) -> None:

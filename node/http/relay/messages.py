@@ -15,12 +15,12 @@ import msgspec
 from msgspec import Meta
 
 from cute_logger.common.frames import PREAMBLE_BEGIN
+from cute_logger.common.shared_calls import APPENDS_MAX
 from cute_logger.common.units import KiB
 
 from ...requests.queries import Count, Timeout
 
 PREAMBLE: Final = PREAMBLE_BEGIN + b"R\n"
-"""An older node takes this for an unknown version of the framed protocol, and refuses it."""
 APPEND_BYTES_MAX: Final = 64 * KiB
 """Limit on an append's batch and conditions together."""
 FULL_BYTES: Final = 64 * KiB
@@ -63,6 +63,8 @@ class RelayedAppend(msgspec.Struct, array_like=True, tag=1, gc=False):
     """Time that the client has waited at the follower."""
     number: int = 0
     """The append's number on its link."""
+    calls: Annotated[int, Meta(ge=1, le=APPENDS_MAX)] = 1
+    """Number of the client's calls that share the batch."""
 
 
 class Departure(msgspec.Struct, array_like=True, tag=2, gc=False):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from itertools import accumulate, compress
 from typing import Final
 
@@ -10,12 +11,13 @@ from cute_logger.replication.errors import LimitReached, NoLeader, NotLeader, Ou
 from cute_logger.replication.model.partitions import partition_name
 from cute_logger.replication.runtime.steps import in_steps, next_step, sorted_in_steps
 
+from ...requests.writes.late_writes import LateWrite, check_on_leader
 from ...stream_settings import complete_stream_config
-from ..audit_events import audit_creation
+from ..audit_events import create_with_audit
 from ..broker import Cluster
 from ..calls import Call, deduplicate
 from ..clients import software_of
-from ..fenced import reset, reset_if_fenced
+from ..fenced import reset, reset_if_awaiting_voters, reset_if_fenced
 from ..listings import Listing
 from ..partitions import NO_ID, SYSTEMS
 from ..protocol.errors import (
@@ -80,6 +82,7 @@ async def metadata(call: Call) -> Values | Listing | None:
         return response
     await broker.wait_for_leader(call.queued_s, catch_up=True)
     await reset_if_fenced(call)  # a node that has just started may have been fenced meanwhile
+    await reset_if_awaiting_voters(call)  # or may have opened a restored folder
     if call.consumer.reads_here and broker.context.live_replica().status.leader_id is None:
         # Clients ask the broker that they are connected to. From a follower that is cut off, its
         # consumers would never learn of the leader, and would forget the other brokers.
@@ -187,20 +190,20 @@ async def _create_topics(call: Call, names: list[str]) -> dict[str, int]:
         if failures:
             return False
         try:
-            config = complete_stream_config({})
-            await broker.topics.create(name, broker.partition_count, config, call.timeout_s)
+            check_on_leader(call.write, name, effect="creates")
+            count, config = broker.partition_count, complete_stream_config({})
+            propose = partial(broker.topics.create, name, count, config, call.timeout_s)
+            await create_with_audit(call, name, propose)
         except Exception as error:
             failures.append(error)
             return False
         return True
 
     results = await write_together(names, create, lambda name: Target(name, broker.partition_count))
-    created = list(compress(names, results))
-    await audit_creation(call, created)
     if not failures:
         return {}
-    uncreated = set(names).difference(created)
-    if isinstance(failures[0], NoLeader | NotLeader | OutcomeUnknown):
+    uncreated = set(names).difference(compress(names, results))
+    if isinstance(failures[0], NoLeader | NotLeader | OutcomeUnknown | LateWrite):
         return dict.fromkeys(uncreated, LEADER_NOT_AVAILABLE)
     if isinstance(failures[0], LimitReached):
         return dict.fromkeys(uncreated, POLICY_VIOLATION)

@@ -13,6 +13,7 @@ from cute_logger.replication.model.partitions import partition_name, split_parti
 from cute_logger.replication.runtime.steps import next_step
 
 from ...requests.problems import Problem
+from ...requests.writes.late_writes import check_on_leader
 from ..calls import Call, Outcome
 from ..protocol.errors import (
     FENCED_LEADER_EPOCH,
@@ -85,6 +86,7 @@ class _CommitRequest:
         try:
             stream = call.broker.topics.stream_of(topic, partition["index"])
             call.check("write", stream=stream)
+            check_on_leader(call.write, stream)
             commit = build_commit(call.fields["group"], stream, partition)
             self.keeps_order &= call.broker.context.live_replica().groups.submit_commit(
                 commit, self._committer, on_outcome, timeout_s=call.timeout_s

@@ -11,6 +11,7 @@ from cute_logger.replication.errors import ReplicationError, UnknownGroup
 from cute_logger.replication.runtime.steps import in_steps, sorted_in_steps
 
 from ...requests.problems import Problem
+from ...requests.writes.late_writes import check_on_leader
 from ..calls import Call
 from ..groups.consumer_group import Consumer, ConsumerGroup
 from ..groups.coordinator import AnyGroup
@@ -25,7 +26,7 @@ from ..protocol.errors import (
     group_refusal_of,
 )
 from ..protocol.fields import Values
-from ..shared_writes import Target, write_together
+from ..shared_writes import Target, refuse_if_missing, write_together
 from .consumer_groups import describe_member
 
 _SEVERAL_SINCE = 4
@@ -160,7 +161,11 @@ async def _delete_group(call: Call, name: str) -> int:
     groups = call.broker.context.live_replica().groups
     try:
         call.check("admin", group=name)
+        if call.write.has_waited_in_stall():
+            check_on_leader(call.write, *await groups.streams_of(name))
         was_there = await call.broker.coordinator.remove(name)
+        if not call.write.has_waited_in_stall():  # else a barrier would outdate the check
+            await refuse_if_missing(call, partial(groups.check_stored, name))
         await groups.delete(name, timeout_s=call.timeout_s)
     except UnknownGroup as error:
         return NONE if was_there else group_refusal_of(error).number

@@ -10,11 +10,14 @@ from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.errors import ReplicationError
 from cute_logger.replication.model.types import StreamInfo
 from cute_logger.replication.runtime.steps import next_step
+from cute_logger.replication.state.settings import has_delete_policy
 from cute_logger.replication.state.tokens import Role
 
+from ...requests.writes.late_writes import check_on_leader
+from ...requests.writes.trims import trim
 from ..calls import Call
 from ..listings import Listing
-from ..protocol.errors import to_refusal
+from ..protocol.errors import POLICY_VIOLATION, Refusal, to_refusal
 from ..protocol.fields import Values
 from ..shared_writes import Target, write_together
 
@@ -203,8 +206,12 @@ async def _timestamp_at(reads: Reads, stream: str, offset: int) -> int | None:
 
 async def _trim(call: Call, stream: str, partition: Values) -> Values:
     """Remove a partition's records below the requested offset; -1 means the high watermark."""
+    check_on_leader(call.write, stream)
     replica, before = call.broker.context.live_replica(), partition["offset"]
+    if not has_delete_policy(replica.reads.find(stream).config):
+        detail = f"{stream} has cleanup.policy=compact, so a trim would remove current values"
+        raise Refusal(POLICY_VIOLATION, detail)
     if before == LATEST:
         before = replica.reads.stream(stream).high_watermark
-    start = await replica.writes.trim(stream, before, timeout_s=call.timeout_s)
+    start = await trim(replica, stream, before, timeout_s=call.timeout_s)
     return {"log_start_offset": start}

@@ -95,7 +95,7 @@ async def list_transactions(call: Call) -> Values:
             await _wait_for_time_slice(call)
             transactions = replica.producer_listings.transactions()
         transactions = await _filter_transactions(call, transactions)
-    except (Problem, ReplicationError):
+    except Problem, ReplicationError:
         return {"error": COORDINATOR_LOAD_IN_PROGRESS}  # Java's client retries at no other error
     except Refusal as refusal:
         return {"error": refusal.number}

@@ -8,6 +8,7 @@ from typing import Final
 
 from ..addresses import connect
 from ..calls import Call
+from ..late_forwards import may_forward
 from ..protocol.envelope import SIZE, encode_request, parse_response
 from ..protocol.fields import MalformedRequest, Values
 from ..protocol.messages import MESSAGES, SASL_AUTHENTICATE, Message
@@ -19,8 +20,10 @@ _TIMEOUT_S: Final = 5.0
 async def forward_to_leader(call: Call, message: Message) -> Values | None:
     """Forward the request with the client's own token; return the leader's response, if any."""
     context = call.broker.context
-    url = context.live_replica().status.leader_http
-    if url is None or call.client == RELAY_CLIENT:  # a request is forwarded only once
+    status = context.live_replica().status
+    if status.leader_http is None or call.client == RELAY_CLIENT:  # it is forwarded only once
+        return None
+    if not await may_forward(call, message.name) or (url := status.leader_http) is None:
         return None
     try:
         async with asyncio.timeout(_TIMEOUT_S):
@@ -29,8 +32,10 @@ async def forward_to_leader(call: Call, message: Message) -> Values | None:
                 if call.secret is not None:
                     token = {"data": [b"\0relay\0", call.secret.encode()]}
                     await _send_request(reader, writer, MESSAGES[SASL_AUTHENTICATE], 0, token)
+                if not await may_forward(call, message.name):  # it may have stalled just now
+                    return None
                 return await _send_request(reader, writer, message, call.version, call.fields)
-    except (OSError, TimeoutError, asyncio.IncompleteReadError, MalformedRequest):
+    except OSError, TimeoutError, asyncio.IncompleteReadError, MalformedRequest:
         return None
 
 

@@ -13,9 +13,10 @@ from functools import partial
 from typing import Final
 
 from cute_logger.replication.model.types import StreamConfig
-from cute_logger.replication.state.settings import POLICY
+from cute_logger.replication.state.settings import PARTITIONER, POLICY, with_segment_default
 
 from ...config import NodeConfig
+from ...requests.writes.late_writes import check_on_leader
 from ...setting_values import Number
 from ...stream_settings import (
     STREAM_SETTINGS,
@@ -35,7 +36,7 @@ from ..protocol.errors import (
     to_refusal,
 )
 from ..protocol.fields import Values
-from ..shared_writes import existing_topic, write_together
+from ..shared_writes import existing_topic, refuse_if_missing, write_together
 
 TOPIC: Final = 2
 BROKER: Final = 4
@@ -116,7 +117,9 @@ def _broker_settings(voters: int, config: NodeConfig) -> dict[str, str]:
 
 def to_stream_config(given: Mapping[str, str | None], voters: int) -> StreamConfig:
     """Convert Kafka topic settings into a complete stream configuration. Raises Refusal."""
-    return _parse_config(complete_stream_config, given, voters)
+    config = _parse_config(complete_stream_config, given, voters)
+    # Kafka's clients never see this setting, so replacing all others must not reset it.
+    return {name: config[name] for name in config if name != PARTITIONER or name in given}
 
 
 def _parse_config(
@@ -163,18 +166,20 @@ def _list_items(listed: object) -> list[str]:
     return list(dict.fromkeys(filter(None, map(str.strip, str(listed or "").split(",")))))
 
 
-def describe_settings(config: StreamConfig, voters: int) -> list[Values]:
+def describe_settings(config: StreamConfig, voters: int, feature_level: int) -> list[Values]:
     """Return a stream's settings as entries of a DescribeConfigs response."""
     config = with_defaults(config)
+    shown = with_segment_default(config, feature_level)
     entry = [
         {
             "name": name,
-            "value": _format_value(name, config[name]),
+            "value": _format_value(name, shown[name]),
             "source": _DEFAULT if config[name] == setting.default else _OWN,
             "type": _OTHER_TYPES.get(name, _TYPES[type(setting.default)]),
             "help": setting.help,
         }
         for name, setting in STREAM_SETTINGS.items()
+        if name != PARTITIONER  # MirrorMaker would copy it to brokers that refuse it
     ]
     return entry + _describe_fixed(_fixed_settings(voters))
 
@@ -227,7 +232,8 @@ def _settings_of(call: Call, cluster: Cluster, resource: Values) -> list[Values]
         return _describe_fixed(_broker_settings(voters, call.broker.context.config) | own)
     name = _topic_of(resource)
     call.check("read", stream=name)
-    return describe_settings(call.broker.topics.config(name), voters)
+    level = call.broker.context.live_replica().status.feature_level
+    return describe_settings(call.broker.topics.config(name), voters, level)
 
 
 def _topic_of(resource: Values) -> str:
@@ -287,6 +293,9 @@ async def _alter(
             if call.fields["only_check"]:
                 call.broker.topics.config(name)
             else:
+                reads = call.broker.context.live_replica().reads
+                await refuse_if_missing(call, partial(reads.find, name))
+                check_on_leader(call.write, name, effect="alters")
                 await call.broker.topics.alter(name, changes, call.timeout_s)
         except Exception as error:
             refusal = controller_refusal_of(error)

@@ -9,6 +9,7 @@ from functools import partial
 from cute_logger.replication.errors import unknown_stream
 from cute_logger.replication.model.partitions import PARTITIONS_MAX
 
+from ...requests.writes.late_writes import check_on_leader, note_own_change
 from ..broker import Cluster
 from ..calls import Call, deduplicate
 from ..partitions import NO_ID
@@ -22,7 +23,7 @@ from ..protocol.errors import (
     controller_refusal_of,
 )
 from ..protocol.fields import Values
-from ..shared_writes import Target, existing_topic, write_together
+from ..shared_writes import Target, existing_topic, refuse_if_missing, write_together
 from .settings import describe_settings, to_stream_config
 
 
@@ -109,13 +110,17 @@ async def _create(call: Call, topic: Values, cluster: Cluster) -> Values:
         raise Refusal(TOPIC_EXISTS, f"topic {name} already exists")
     topic_id = NO_ID
     if not call.fields["only_check"]:
-        await topics.create(name, count, config, call.timeout_s)
+        check_on_leader(call.write, name, effect="creates")
+        if await topics.create(name, count, config, call.timeout_s):
+            note_own_change(call.write, name)
         topic_id = topics.id_of(name)
     return {
         "id": topic_id,
         "partition_count": count,
         "replica_count": voters,
-        "settings": describe_settings(config, voters),
+        "settings": describe_settings(
+            config, voters, call.broker.context.live_replica().status.feature_level
+        ),
     }
 
 
@@ -127,8 +132,11 @@ def check_count(count: int) -> None:
 async def _delete(call: Call, topic: Values) -> Values:
     call.check("admin", stream=topic["name"])
     topics, name = call.broker.topics, topic["name"]
+    await refuse_if_missing(call, partial(call.broker.context.live_replica().reads.find, name))
+    check_on_leader(call.write, name)
     topic_id = topics.id_of(name) if topics.count(name) else NO_ID
     await topics.delete(name, call.timeout_s)
+    note_own_change(call.write, name)
     return {"id": topic_id}
 
 
@@ -144,6 +152,8 @@ async def _add_partitions(call: Call, topic: Values) -> Values:
             INVALID_PARTITIONS,
             f"{name} has {there} partitions: expected a higher count, got {count}",
         )
+    topics.check_compaction(name, count)
     if not call.fields["only_check"]:
+        check_on_leader(call.write, name)
         await topics.add_partitions(name, count, call.timeout_s)
     return {}

@@ -20,7 +20,9 @@ logger = logging.getLogger(__name__)
 
 KEPT_S: Final = 3600.0
 """Time after its last refusal for which a stream keeps its series, however many others need one."""
-EXPECTED: Final = frozenset({"condition_failed", "lease_lost", "producer_expired", "session_lost"})
+EXPECTED: Final = frozenset(
+    {"condition_failed", "lease_lost", "partition_required", "producer_expired", "session_lost"}
+)
 """Refusals that working programs handle. They are counted, but not logged."""
 _NOT_COUNTED: Final = UNAVAILABLE | {"outcome_unknown", "stale_ticket"}
 """Errors of an ordinary failover, which say nothing about the append."""

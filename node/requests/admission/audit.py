@@ -1,8 +1,9 @@
 """The stream `_audit`: who did which administrative action, when, from where, and its outcome.
 
-The leader records an action once its outcome is known, and then responds; a slow write continues in
-the background. The node's log has a line for each action, even if the record is lost. Nodes without
-a root token record nothing, since they do not know their callers.
+The entry that carries out an action also stores its record. Any other event, such as a refusal, is
+appended once it is known, before the response; a slow write continues in the background. The node's
+log has a line for each event. Nodes without a root token record nothing, since they do not know
+their callers.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Final
 import msgspec
 
 from cute_logger.common.units import KiB
+from cute_logger.replication.api.action_records import ActionRecord
 from cute_logger.replication.errors import ReplicationError, ShuttingDown
 from cute_logger.replication.replica import Replica
 
@@ -91,23 +93,30 @@ class Audit:
         self._copied = {name: at for name, at in self._copied.items() if now < at + COPY_S}
         self._copied[who] = now
 
-    async def record_event(self, replica: Replica, event: AuditEvent) -> None:
-        """Append an event to `_audit`, waiting at most `RESPONSE_S` for the write to finish."""
+    async def record_event(
+        self, replica: Replica, event: AuditEvent, record: ActionRecord | None = None
+    ) -> None:
+        """Append an event to `_audit`, waiting at most `RESPONSE_S` for the write to finish.
+
+        `record` is the event's, if its action has been trying to store that.
+        """
+        record = record or record_of(event)
+        if record.is_stored:
+            return
         if len(self._in_flight) >= _IN_FLIGHT_MAX:
             self._log_lost_event(event, "too many audit writes in flight")
             return
-        task = asyncio.create_task(self._write(replica, event))
+        task = asyncio.create_task(self._write(replica, event, record))
         self._in_flight.add(task)
         task.add_done_callback(self._in_flight.discard)
         await asyncio.wait({task}, timeout=RESPONSE_S)
 
-    async def _write(self, replica: Replica, event: AuditEvent) -> None:
-        text, key = msgspec.json.encode(event), secrets.token_hex(16)
+    async def _write(self, replica: Replica, event: AuditEvent, record: ActionRecord) -> None:
         deadline = time.monotonic() + TRIES_S
         while True:
             try:
                 await replica.writes.append_system_record(
-                    AUDIT, text, config=_CONFIG, key=key, timeout_s=_TRY_S
+                    AUDIT, record.text, config=_CONFIG, key=record.key, timeout_s=_TRY_S
                 )
             except ReplicationError as error:
                 if isinstance(error, ShuttingDown) or time.monotonic() > deadline:
@@ -121,6 +130,10 @@ class Audit:
         self.lost += 1
         extra = msgspec.structs.asdict(event) | {"reason": reason}
         logger.error("cannot write an audit event to _audit", extra=extra)
+
+
+def record_of(event: AuditEvent) -> ActionRecord:
+    return ActionRecord(AUDIT, msgspec.json.encode(event), _CONFIG, secrets.token_hex(16))
 
 
 def log(event: AuditEvent) -> None:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 _PAUSE_S_MAX: Final = 0.1
-
-T = TypeVar("T")
 
 
 class DecodeRunner:
@@ -27,7 +25,7 @@ class DecodeRunner:
     def is_busy(self) -> bool:
         return self._task is not None
 
-    async def run(self, decode: Callable[[], T]) -> T:
+    async def run[T](self, decode: Callable[[], T]) -> T:
         """Return the result of `decode`. If it fails, the next one starts after a pause.
 
         A decoder holds the GIL, so refused bodies in a row would starve the event loop.
@@ -66,7 +64,9 @@ class DecodeRunner:
             await asyncio.sleep(min(clock() - began, _PAUSE_S_MAX))
             self._finish_oldest(asyncio.Future.set_exception, error)
 
-    def _finish_oldest(self, finish: Callable[[asyncio.Future[Any], T], None], outcome: T) -> None:
+    def _finish_oldest[T](
+        self, finish: Callable[[asyncio.Future[Any], T], None], outcome: T
+    ) -> None:
         _, future = self._waiting.pop(0)
         if not future.cancelled():
             finish(future, outcome)

@@ -17,7 +17,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Hashable
 from heapq import heappop, heappush
 from operator import attrgetter
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 IMPATIENT_S: Final = 30.0
 """Time for which a flow remembers that a sender gave up."""
@@ -36,10 +36,7 @@ class Waiter(Protocol):
     def flow(self) -> Hashable: ...
 
 
-T = TypeVar("T", bound=Waiter)
-
-
-class _Backlog(Generic[T]):
+class _Backlog[T: Waiter]:
     """Waiting requests, oldest first, and what is known of their senders' timeouts."""
 
     def __init__(self) -> None:
@@ -87,7 +84,7 @@ class _Backlog(Generic[T]):
         return now >= self._impatient_until or now - waiter.arrived_at > self._patience_s + MARGIN_S
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T: Waiter]:
     """A weighted fair queue. The body budget and the limit on connections bound its length."""
 
     def __init__(self) -> None:

@@ -96,4 +96,6 @@ def why_not_ready(status: Status) -> str | None:
         return fault
     if status.leader_id is None:
         return "founding" if status.is_bootstrapping else "no_leader"
-    return None if status.ready else "catching_up"
+    if not status.ready:
+        return "catching_up"
+    return "awaiting_voters" if status.awaits_voters else None

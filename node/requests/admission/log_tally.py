@@ -23,6 +23,7 @@ LINES_PATH: Final = "/v1/logs/lines"
 _USUAL_CODES: Final = ("invalid_request", "batch_too_large", "unauthenticated", "forbidden")
 _ODD: Final = ("cut", "redated", "recoded", "rejected")
 """Outcomes that an operator should hear of. Many senders never give a time, so not `undated`."""
+_CHARSET_ADVICE: Final = "send UTF-8, or name the charset in Content-Type"
 _REPORTED_S: Final = 3600.0
 _STREAMS_MAX: Final = 100
 
@@ -38,6 +39,8 @@ class _RecentProblems:
     def __str__(self) -> str:
         counts = self.counts
         parts = [f"{name} lines: {counts[name]:,}" for name in _ODD if counts[name]]
+        if counts["recoded"]:
+            parts.append(_CHARSET_ADVICE)
         if self.refusal:
             parts.append(f"refused requests: {counts['refused']:,}, the last with {self.refusal}")
         return "; ".join(parts)
@@ -65,7 +68,8 @@ class LogLineCounts:
                 if "rejected" in odd
                 else "stored log lines with changes"
             )
-            logger.warning(event, extra=rate_limited(route=route, stream=stream, **odd))
+            advice = {"advice": _CHARSET_ADVICE} if "recoded" in odd else {}
+            logger.warning(event, extra=rate_limited(route=route, stream=stream, **odd, **advice))
             self._problems_of(stream).counts.update(odd)
 
     def count_refusal(self, route: str, stream: str, problem: Problem) -> None:

@@ -11,7 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Hashable
 from enum import Enum, auto
-from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from ....common.units import KiB, MiB
 from ..problems import Problem
@@ -36,7 +36,6 @@ _SCALE_MAX: Final = 16
 _SMALL_BYTES: Final = 64 * KiB
 _LARGE_COST: Final = 9 * MiB
 
-T = TypeVar("T")
 Kind: TypeAlias = Literal["packed", "records", "plain", "logs"]
 """The content of a body: batches, records in JSON or msgpack, plain lines, or logs to parse."""
 
@@ -222,7 +221,7 @@ class Turn:
             self.lane = self._admission.lane_for(self.flow.kind, size)
         await self.wait()
 
-    async def run(self, decode: Callable[[], T]) -> T:
+    async def run[T](self, decode: Callable[[], T]) -> T:
         """Wait for the turn, and return the result of `decode`, which runs on a thread."""
         await self.wait()
         return await self.lane.runner.run(decode)
@@ -333,7 +332,7 @@ class Admission:
         return budget_bytes // 8 if is_light else 0
 
 
-def _add(counts: Counter[T], key: T, amount: int) -> None:
+def _add[T](counts: Counter[T], key: T, amount: int) -> None:
     counts[key] += amount
     if not counts[key]:
         del counts[key]

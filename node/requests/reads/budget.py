@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Final, TypeVar
+from typing import Final
 
 from cute_logger.common.units import KiB
 from cute_logger.replication.streams.search.filter import Filter
@@ -15,8 +15,6 @@ from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
 from ..admission.access import Caller
 from ..context import Context
 from ..page_budget import PageBudget
-
-T = TypeVar("T")
 
 UNCOUNTED_BYTES: Final = 16 * KiB
 """Bytes that a page may accumulate before they are charged.
@@ -64,7 +62,7 @@ class ScanBudget(PageBudget):
             self._queue = self._reads.scans
         return slot
 
-    async def run(self, job: Callable[[], T], weight: int) -> T:
+    async def run[T](self, job: Callable[[], T], weight: int) -> T:
         if weight <= self._credit:
             self._credit -= weight
             return job()
@@ -74,7 +72,7 @@ class ScanBudget(PageBudget):
             self._credit = ON_LOOP_BYTES - weight
             return job()
 
-    async def run_on_files(self, job: Callable[[], T]) -> T:
+    async def run_on_files[T](self, job: Callable[[], T]) -> T:
         async with self._slot():
             return await self._reads.run(job)
 

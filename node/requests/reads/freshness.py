@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 
+from cute_logger.common.defaults import LOCAL_ADVICE
+from cute_logger.replication import levels
 from cute_logger.replication.errors import (
     NoLeader,
     NotCaughtUp,
@@ -23,9 +25,7 @@ from cute_logger.replication.state.stream import Stream, describe
 from ..admission.access import Caller
 from ..context import Context
 from ..problems import Problem
-from ..queries import LevelQuery
-
-T = TypeVar("T")
+from ..queries import Consistency, LevelQuery
 
 LEVEL_TIMEOUT_S: Final = 5.0
 """Maximum wait for a Raft index or a read barrier before a read is refused."""
@@ -54,6 +54,29 @@ async def wait_started(context: Context) -> None:
                     await asyncio.sleep(_POLL_S)
                 else:
                     await context.replica.status.wait_started(_START_S)
+
+
+def consistency_of(context: Context, query: LevelQuery) -> Consistency:
+    """Return the consistency level that a read names, or else its default."""
+    if query.consistency is not UNSET:
+        return query.consistency
+    if context.fenced_by:
+        return "local"  # which is refused as `not_ready`, so that the client asks another node
+    has_level = context.live_replica().status.feature_level >= levels.FRESH_READS
+    return "linearizable" if has_level and not query.is_local_by_default else "local"
+
+
+async def confirm_read(context: Context) -> None:
+    """Wait until this node has every acknowledged write. Raises NotReady, NoLeader, NotCaughtUp."""
+    replica = context.live_replica()
+    if replica.status.is_frozen:  # it cannot ask a leader, so the client should ask another node
+        raise NotReady("this node is reloading its state", reason="recovering")
+    try:
+        await replica.reads.barrier(timeout_s=LEVEL_TIMEOUT_S)
+    except (NoLeader, NotCaughtUp) as error:
+        if context.fenced_by:
+            raise
+        raise type(error)(f"{error.detail}; {LOCAL_ADVICE}", **error.facts) from None
 
 
 async def wait_for_index(context: Context, index: int) -> None:
@@ -98,7 +121,7 @@ async def authenticate(context: Context, secret: str | None) -> Caller:
         # The token may be new, and even a leader may have been replaced without knowing it.
         await context.live_replica().reads.barrier(timeout_s=_SECOND_CHECK_S)
         return access.caller(secret)
-    except (NotReady, NoLeader):
+    except NotReady, NoLeader:
         if context.live_replica().status.is_fenced:
             # The usual text names the new cluster. Not 401: the token may be valid there.
             raise NotReady(_ONLY_ROOT, reason="fenced") from None
@@ -132,12 +155,14 @@ async def find_stream(context: Context, name: str, stream_id: str | None) -> Str
     reads = context.live_replica().reads
     try:
         return reads.find(name, stream_id)
-    except (UnknownStream, StreamReplaced):
+    except UnknownStream, StreamReplaced:
         await catch_up_before_refusing(context)
     return reads.find(name, stream_id)
 
 
-async def find_or_catch_up(context: Context, find: Callable[[], T], missing: type[Exception]) -> T:
+async def find_or_catch_up[T](
+    context: Context, find: Callable[[], T], missing: type[Exception]
+) -> T:
     """Return what `find` returns; if it raises `missing`, catch up and call it once more."""
     try:
         return find()

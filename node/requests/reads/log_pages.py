@@ -16,7 +16,8 @@ from operator import attrgetter
 from time import perf_counter
 from typing import Final, NamedTuple
 
-from msgspec import UnsetType
+import msgspec
+from msgspec import UNSET, UnsetType
 
 from cute_logger.common.units import KiB, MiB
 from cute_logger.common.where import field_names
@@ -32,7 +33,7 @@ from cute_logger.replication.streams.global_order.order import (
 )
 from cute_logger.replication.streams.global_order.positions import GlobalPosition
 from cute_logger.replication.streams.global_order.selections import Selection
-from cute_logger.replication.streams.search.filter import NO_FILTER
+from cute_logger.replication.streams.search.filter import NO_FILTER, Filter
 from cute_logger.replication.streams.search.parts import (
     RECORD_BYTES,
     Page,
@@ -86,6 +87,8 @@ class Piece(NamedTuple):
     """
 
     stream: Stream
+    name: str
+    """The stream's name for clients: `orders@0` for a topic's first partition."""
     entry: int
     """Raft index of the entry."""
     number: int
@@ -97,13 +100,6 @@ class Piece(NamedTuple):
     """The matching records in offset order; empty if they are returned undecoded in `body`."""
     body: Buffer | None = None
     """The decompressed body of a whole batch, for clients that decode records themselves."""
-
-
-def _piece_of(part: Part, records: list[StoredRecord], body: Buffer | None = None) -> Piece:
-    batch = part.batch
-    return Piece(
-        part.stream, part.index, part.number, batch.base_offset, batch.timestamp, records, body
-    )
 
 
 @dataclass(slots=True)
@@ -155,8 +151,53 @@ async def resolve_range(context: Context, caller: Caller, query: LogQuery) -> Ra
     if isinstance(until, UnsetType):
         until = INTEGER_MAX
     elif isinstance(until, str) or query.until_index is None:
-        until = await _index_before_time(context, caller, query, "until", until)
+        ms = parse_time_ms("until", until)
+        until = await _index_before_time(context, caller, query, "until", ms)
+        if query.order == "asc" or query.to_time is UNSET:  # else it is the position of a jump
+            until = await _last_index_before(context, caller, query, ms, until)
     return Range(after, until, query.position_within)
+
+
+def with_end_time(query: LogQuery) -> LogQuery:
+    """Return the query with a `to_time` that leaves out the records from a time in `until` on."""
+    if query.until is UNSET or query.until_index is not None:
+        return query
+    ms = parse_time_ms("until", query.until)
+    to_time = min(ms, query.to_time) if isinstance(query.to_time, int) else ms
+    return msgspec.structs.replace(query, to_time=to_time)
+
+
+async def _last_index_before(
+    context: Context, caller: Caller, query: LogQuery, ms: int, least: int
+) -> int:
+    """Return the Raft index of the last record that is older than `ms`, or else `least`."""
+    reads, share = context.live_replica().reads, CpuShare()
+    for stream in await appended_after(await readable_streams(context, caller, query), least):
+        await context.time_slices.take(share)
+        with contextlib.suppress(UnknownStream, OffsetTrimmed):
+            if (offset := await _last_offset_before(context, caller, stream, ms)) is not None:
+                position = await reads.position_of(stream, offset)
+                least = max(least, 0 if position is None else position.entry)
+    return least
+
+
+async def _last_offset_before(
+    context: Context, caller: Caller, stream: Stream, ms: int
+) -> int | None:
+    """Return the offset of the stream's last record that is older than `ms`, if there is one."""
+    reads, older = context.live_replica().reads, Filter(times=range(ms))
+    top: int | None = stream.next_offset
+    while top is not None:
+        budget = ScanBudget(context, caller, older)
+        page = Page(1, 1, looks_ahead=False, budget=budget)
+        try:
+            search = reads.searches.build_search(stream, Query([[]], older), page)
+            top = await search.fill_descending(0, top)
+        finally:
+            budget.release()
+        if page.records:
+            return page.records[0].offset
+    return None
 
 
 async def _index_before_time(
@@ -228,7 +269,12 @@ async def find_gaps(
         with contextlib.suppress(RecordsRemoved):
             order = context.live_replica().reads.order
             found = await order.gaps(query.patterns, wanted.after, wanted.until)
-            return [gap for gap in found if caller.may("read", stream=gap.stream)]
+            public_name = context.live_replica().topics.public_name
+            return [
+                gap._replace(stream=gap.stream and public_name(gap.stream))
+                for gap in found
+                if caller.may("read", stream=gap.stream)
+            ]
         await asyncio.sleep(0)
 
 
@@ -240,6 +286,7 @@ class _PageBuilder:
     """
 
     def __init__(self, context: Context, query: LogQuery, page: LogPage, as_bodies: bool) -> None:
+        self._topics = context.live_replica().topics
         self._context = context
         self._decoder = context.live_replica().reads.decoder
         self._query = query
@@ -364,7 +411,7 @@ class _PageBuilder:
             )
             self._scanned_bytes += BATCH_HEADER_SIZE + len(body)
             if batch.count:
-                page.pieces.append(_piece_of(part, [], body))
+                self._add_piece(part, [], body)
                 page.count += batch.count
                 self._taken_bytes += BATCH_HEADER_SIZE + len(body)
             return
@@ -377,7 +424,7 @@ class _PageBuilder:
             self._is_late = perf_counter() - self._began >= pages.SEARCH_S
         self._worked_us += _RECORD_US * len(records) + _KIB_US * taken // KiB
         if records:
-            page.pieces.append(_piece_of(part, records))
+            self._add_piece(part, records)
             page.count += len(records)
             self._taken_bytes += taken + RECORD_BYTES * len(records)
 
@@ -401,6 +448,14 @@ class _PageBuilder:
             size = size or found.scanned_bytes
             offsets = remainder(offsets, reached, False)
         return found.records, size, found.size
+
+    def _add_piece(
+        self, part: Part, records: list[StoredRecord], body: Buffer | None = None
+    ) -> None:
+        stream, batch = part.stream, part.batch
+        name = self._topics.public_name(stream.name)
+        place = part.index, part.number, batch.base_offset, batch.timestamp
+        self._page.pieces.append(Piece(stream, name, *place, records, body))
 
     def _query_in(self, stream: Stream) -> Query:
         reads, wanted = self._context.live_replica().reads, self._query.filter

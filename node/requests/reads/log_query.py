@@ -16,12 +16,12 @@ from cute_logger.replication.streams.search.filter import Filter
 
 from ..names import checked_patterns
 from ..problems import invalid
-from ..queries import INTEGER_MAX, Count, LevelQuery, parse_filter
+from ..queries import INTEGER_MAX, Count, LevelQuery, OnGap, parse_filter
 
 _WITHIN: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,19}){3})?(?:\.[0-9]{1,19})?", re.ASCII)
 """Format of `within`: four dot-separated numbers, and an optional term that is ignored.
 
-The 0.3.0 Python client sends that term when it is given a newer client's cursor.
+The `within` inside a cursor of the Python client ends with that term.
 """
 _VALUE: Final = re.compile(r",((?:\\[\\,]|[^,])*)", re.DOTALL)
 _ESCAPED: Final = re.compile(r"\\([\\,])")
@@ -35,8 +35,8 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True, dict=True):
     """Read the entries after this Raft index: the `next` of the previous page. 0 means all retained
     entries. The node waits until it has applied this entry."""
     until: Count | str | UnsetType = UNSET
-    """End with this entry; with `order=desc` begin with it. A time, in ms or as text, stands for
-    the last entry before a record of that time or later."""
+    """End with this entry; with `order=desc` begin with it. A time, in ms or as text, selects the
+    earlier records, and stands for the last entry that has one."""
     timestamp: Count | str | UnsetType = UNSET
     """Leave out the entries before the first record at or after this time. In ms since the Unix
     epoch, or as text: `2026-01-31T12:00:00Z`, `-10m`."""
@@ -81,6 +81,12 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True, dict=True):
     term: Count = 0
     """With `cluster`, the `applied_term` of the page that `after` comes from. Without it, entries
     after a recovered node's last checkpoint do not count as shared."""
+    on_gap: OnGap = "refuse"
+    """With `skip`, a range of time that lacks trimmed records is served, instead of refused."""
+
+    @property
+    def is_local_by_default(self) -> bool:
+        return self.min_index > 0 or self.wait_ms > 0  # `after` is a position here
 
     def __post_init__(self) -> None:
         checked_patterns("streams", self.streams.replace(", ", ","))

@@ -11,7 +11,7 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from cute_logger.replication.model.types import NoRecord
+from cute_logger.replication.model.types import NoRecord, RequestedTerm
 from cute_logger.storage.indexes.values import TermType
 
 from ..problems import invalid
@@ -45,8 +45,8 @@ class NoMatch(msgspec.Struct, forbid_unknown_fields=True):
     index: str | UnsetType = UNSET
     """Name of a secondary index, instead of `any`."""
     eq: str | int | float | bool | UnsetType = UNSET
-    """The value: a JSON number or boolean, or a text as in a search, where `"4711"` is the number
-    on a `value:` index unless `type` is `text`."""
+    """The value. Without a `type`, `4711` and `"4711"` each conflict with both the number and the
+    string, and a text in quotes conflicts with and without them."""
     type: TermType | UnsetType = UNSET
     """Type of `eq`, as in a search; by default `auto`."""
     stream_id: StreamId | UnsetType = UNSET
@@ -120,7 +120,7 @@ def no_record_checks(condition: Condition) -> Iterator[NoRecord]:
     if isinstance(condition.no_match, list):
         check_size((each.any for each in condition.no_match if each.any), "if.no_match")
     if condition.stream_id and all(each.stream_id for each in given):  # none of them inherits it
-        yield NoRecord([], -1, is_query=False, stream_id=condition.stream_id)
+        yield NoRecord([], -1, stream_id=condition.stream_id)
     for each in given:
         excluded = (
             _convert_unchanged(each) if isinstance(each, Unchanged) else _convert_no_match(each)
@@ -148,10 +148,13 @@ def _convert_no_match(no_match: NoMatch) -> NoRecord:
         missing = "index" if index is UNSET else "eq"
         raise invalid(f"if.no_match.{missing}", "missing required field (or use any)")
     term = eq.encode() if isinstance(eq, str) else msgspec.json.encode(eq)
-    return NoRecord.with_value(term, no_match.after, index, no_match.type or "auto")
+    values: list[tuple[bytes, TermType]] = [(term, no_match.type or "auto")]
+    if no_match.type is UNSET and term.lstrip().startswith(b'"'):
+        values.append((term, "text"))  # its quotes may belong to the text
+    return NoRecord([[RequestedTerm(index, values)]], no_match.after)
 
 
-def _as_list(given: T | list[T] | UnsetType) -> list[T]:
+def _as_list[T](given: T | list[T] | UnsetType) -> list[T]:
     if isinstance(given, UnsetType):
         return []
     return given if isinstance(given, list) else [given]

@@ -12,13 +12,21 @@ releases the jobs of its earlier attempts, and any request those of the polls th
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from cute_logger.common.dead_letters import ERROR_CHARS_MAX, HEADERS, JOB_OFFSET, ORIGIN
+from cute_logger.common.dead_letters import (
+    ERROR_CHARS_MAX,
+    GROUP,
+    HEADERS,
+    JOB_OFFSET,
+    ORIGIN,
+    OTHER_GROUPS,
+)
 from cute_logger.common.headers import from_stored, to_mapping, to_pairs, to_stored
 from cute_logger.common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from cute_logger.common.units import MiB
@@ -51,7 +59,7 @@ from cute_logger.storage.batches.record import Record, StoredRecord, encode_reco
 from ..admission.access import Caller
 from ..budgets import SMALL_BYTES, TURN_S_MAX, NoRoom
 from ..context import Context
-from ..names import checked_name
+from ..names import checked_stream
 from ..page_budget import PageBudget
 from ..problems import Problem, invalid
 from .compression import compress_append
@@ -60,8 +68,6 @@ from .letter_origins import is_origin_trusted, unverified_origin
 
 logger = logging.getLogger(__name__)
 
-R = TypeVar("R")
-T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 CONFIRM_S: Final = 1.0
@@ -82,6 +88,7 @@ SHORT_TTL_MS: Final = 16_000
 """Duration below which a lease may expire before the client retries a poll without a response."""
 HEAD_START_S: Final = 0.05
 """Time in which other workers may take released jobs: their holder may lose every response."""
+_GROUPS_NAMED: Final = 10
 _MARKING: Final = 4
 """Number of passes over the headers to add or remove dead-letter headers, for cost estimates."""
 
@@ -131,7 +138,7 @@ class Recipient(Protocol[T_co]):
         """Write the response. Raises NoRoom or ConnectionResetError if it has written nothing."""
 
 
-class WorkerCall(Generic[T]):
+class WorkerCall[T]:
     """One worker request, on the leader.
 
     Applies the worker's reports, hands out new jobs, and turns jobs without attempts left into dead
@@ -207,7 +214,7 @@ class WorkerCall(Generic[T]):
                 taken = await self._run_or_return(taken, report_and_take)
             if not taken.jobs:
                 return await self._recipient.deliver(self, AssignedJobs(taken, [], 0, False))
-            is_ahead = work.is_ahead != self._work.is_ahead and taken.suspects is not None
+            is_ahead = work.is_ahead != self._work.is_ahead
             response = await self._run_or_return(taken, partial(self._deliver, taken, is_ahead))
             if response is not None:
                 return response
@@ -264,7 +271,7 @@ class WorkerCall(Generic[T]):
             ReturnedJobs(lease, offsets, failed.delay_ms, is_tried=True),
         ]
 
-    async def _run_or_return(self, taken: TakenJobs, step: Callable[[], Awaitable[R]]) -> R:
+    async def _run_or_return[R](self, taken: TakenJobs, step: Callable[[], Awaitable[R]]) -> R:
         """Keep the lease on `taken` while `step` runs; if that fails, release the jobs untried.
 
         An unexpected error may be a job's own, and costs the attempt, so that the job ends.
@@ -481,14 +488,15 @@ async def resend_dead_letter(
     *,
     stream_id: str | None = None,
     if_open: bool = False,
+    all_groups: bool = False,
 ) -> Receipt:
     """Append the record of the dead letter at `offset` to its original stream, on the leader.
 
     The dead letter stays, marked as resent. A retry appends nothing, for as long as that stream
     remembers idempotency keys; with `if_open` a later one raises ConditionFailed.
 
-    Raises Problem `not_found`, `forbidden`, `invalid_request` if it is not a dead letter or may be
-    forged; and what reads and appends raise.
+    Raises Problem `not_found`, `forbidden`, `invalid_request` if it is not a dead letter, may be
+    forged, or would reach other groups without `all_groups`; and what reads and appends raise.
     """
     replica = context.live_replica()
     await replica.jobs.catch_up(timeout_s)
@@ -498,7 +506,8 @@ async def resend_dead_letter(
     if origin is None:
         detail = f"not a dead letter: missing header {ORIGIN}"
         raise invalid("offset", detail, reason="not_dead_letter")
-    caller.check("write", stream=checked_name("cute-stream", origin, writes=True))
+    origin = checked_stream("cute-stream", origin, writes=True).stored
+    caller.check("write", stream=origin)
     if source is not None:
         record = await _record_at(replica, origin, _offset_in_notice(letter), source)
     calls = replica.dead_letters
@@ -507,8 +516,26 @@ async def resend_dead_letter(
         is_trusted = await is_origin_trusted(context.access, caller, stream, origin)
         if not is_trusted and not await _has_job(replica, origin, letter):
             raise unverified_origin(stream, origin)
+        if not all_groups:
+            await _check_only_group(replica, caller, origin, letter.headers.get(GROUP))
     append = await _build_append(context, origin, [await _unmarked(replica, record)])
     return await calls.resend(found, offset, append, if_open=if_open, timeout_s=timeout_s)
+
+
+async def _check_only_group(
+    replica: Replica, caller: Caller, origin: str, group: str | None
+) -> None:
+    """Raise Problem `invalid_request` if any group but `group` would get a record in `origin`."""
+    replica.reads.find(origin)
+    if others := await replica.groups.receivers(origin) - {group}:
+        first = heapq.nsmallest(_GROUPS_NAMED, others)
+        names = [name for name in first if caller.may("read", stream=origin, group=name)]
+        listed = ", ".join([*names, "…"] if len(names) < len(others) else names)
+        detail = (
+            f"other groups of {origin} would process the record again ({listed}). Rerun the job"
+            " for its own group from the stream of letters, or accept that with all_groups"
+        )
+        raise Problem("invalid_request", detail, field="all_groups", reason=OTHER_GROUPS)
 
 
 async def _has_job(replica: Replica, origin: str, letter: StoredRecord) -> bool:
@@ -517,7 +544,7 @@ async def _has_job(replica: Replica, origin: str, letter: StoredRecord) -> bool:
     try:
         offset = int(letter.headers.get(JOB_OFFSET, ""))
         job = await replica.reads.record_at(origin, offset) if offset >= 0 else None
-    except (ValueError, OffsetTrimmed, BeyondHighWatermark):
+    except ValueError, OffsetTrimmed, BeyondHighWatermark:
         return False
     if job is None:
         return False
@@ -577,7 +604,7 @@ def _offset_in_notice(notice: StoredRecord) -> int:
     """Return the offset that a notice points to. Raises Problem `invalid_request`."""
     try:
         return int(notice.headers[JOB_OFFSET])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise invalid("offset", f"the record has no valid header {JOB_OFFSET}") from None
 
 

@@ -50,7 +50,7 @@ def kafka_append(
         producer=producer,
         max_timestamp=None if batch.max_timestamp == NO_TIMESTAMP else batch.max_timestamp,
         codec=CODEC_KAFKA,
-        digest=kafka_digest(batch.count),
+        digest=kafka_digest(body),
         keyless=keyless,
     )
 

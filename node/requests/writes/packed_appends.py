@@ -1,7 +1,7 @@
 """The way of an append that arrives as one packed batch, by frames or the relay, into a vector.
 
 It joins the vector as it arrives, without a task. It joins a *backlog* instead if it must wait for
-its turn, for another thread, or for an earlier append of its order.
+its turn, for another thread, for an earlier append of its order, or for its topic's routing.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
-from typing import Generic, TypeVar
 
 from cute_logger.replication.model.types import StreamConfig
 
@@ -17,13 +16,13 @@ from ..admission.thresholds import TINY_BYTES
 from ..admission.time_slices import CpuShare, packed_cost_us
 from ..context import Context
 from .appends import SentAppend, checked_append, estimated_size, small_append_of
+from .late_writes import check_on_leader
+from .routing import route_append
 from .vectors import Outcome, VectorBuilder
 from .write import Write
 
-W = TypeVar("W", bound=Write)
 
-
-class PackedAppends(Generic[W]):
+class PackedAppends[W: Write]:
     """One protocol's appends. `respond(writes, outcomes)` gets each once, and must finish it."""
 
     def __init__(
@@ -37,6 +36,7 @@ class PackedAppends(Generic[W]):
         self._context = context
         self._respond = respond
         self._is_forwarded = is_forwarded
+        """True for relayed HTTP appends, which are routed by key. Frames are not."""
         self._stream: str | None = None
         """The stream of the vector's last append, whose settings are in `_config`."""
         self._config: StreamConfig = {}
@@ -61,6 +61,9 @@ class PackedAppends(Generic[W]):
         not get the append.
         """
         context = self._context
+        if context.stalls.has_ended(write.period):
+            check_on_leader(write, sent.stream)
+        must_wait = must_wait or (self._is_forwarded and self._needs_routing(sent))
         if needs_turn := must_wait or write.needs_turn(order):
             self._enter(write, sent, order, waited_s)
         if not needs_turn or (not must_wait and write.try_start()):
@@ -79,6 +82,10 @@ class PackedAppends(Generic[W]):
             self._tasks.add(task := asyncio.create_task(self._drain(key, share or CpuShare())))
             task.add_done_callback(self._tasks.discard)
         self.backlogs[key].append((write, sent, timeout_s))
+
+    def _needs_routing(self, sent: SentAppend) -> bool:
+        topics = self._context.live_replica().topics
+        return sent.routing is not None and topics.is_topic(sent.stream)
 
     def on_disconnect(self, order: Hashable) -> None:
         """Drop the backlog of `order`, if its sender has given up on the first append."""
@@ -101,6 +108,9 @@ class PackedAppends(Generic[W]):
                 await context.time_slices.take(share, cost_us)
                 append = await checked_append(context, sent, write)
                 write.submit(write.held_bytes)
+                if self._is_forwarded and self._needs_routing(sent):
+                    append = await route_append(context.live_replica(), append, timeout_s)
+                check_on_leader(write, sent.stream)
                 self._stream = None
                 self.vector.add(append, timeout_s, write)
             except Exception as error:

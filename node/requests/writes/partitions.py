@@ -6,10 +6,12 @@ refusal of either leaves the stream as it was.
 
 from __future__ import annotations
 
+from ....replication import levels
 from ....replication.errors import Refused, UnknownStream
 from ....replication.model.types import StreamConfig, StreamInfo
 from ....replication.replica import Replica
 from ....replication.runtime import clock
+from ....replication.state.added_partitions import compaction_refusal
 from ..problems import Problem
 
 
@@ -31,6 +33,7 @@ async def add_partitions(
     await replica.reads.barrier(timeout_s=timeout_s)  # a new leader may lack the latest changes
     stream_id = _describe(replica, name, stream_id).id
     replica.writes.check_settings(name, changes)
+    check_compaction(replica, name, total, changes)
     await replica.writes.add_partitions(name, total, stream_id, timeout_s=deadline - clock.now())
     if changes:
         try:
@@ -43,6 +46,18 @@ async def add_partitions(
             detail = f"stream {name} has {total} partitions, but its settings were not changed"
             raise Problem("outcome_unknown", f"{detail}: {error}") from error
     return _describe(replica, name, stream_id)
+
+
+def check_compaction(replica: Replica, name: str, total: int, changes: StreamConfig) -> None:
+    """Raise InvalidRequest if a stream with records would be compacted and get more partitions.
+
+    Apply checks that too, but does not know of the `changes` that follow.
+    """
+    if (replica.status.cluster().feature_level or 0) < levels.ADDED_PARTITIONS:
+        return
+    partitions = [replica.reads.find(partition) for partition in replica.reads.partitions(name)]
+    if 0 < len(partitions) < total and (refusal := compaction_refusal(partitions, changes)):
+        raise refusal
 
 
 def _describe(replica: Replica, name: str, stream_id: str | None) -> StreamInfo:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
+from cute_logger.replication.errors import NotReady
 from cute_logger.replication.model.types import Append, Receipt
 
 from ..context import Context
@@ -15,10 +16,9 @@ TIMEOUT_SPREAD_S: Final = 0.02
 """Amount by which the timeouts of one vector's appends may differ from the first one's."""
 
 Outcome: TypeAlias = Receipt | Exception
-T = TypeVar("T")
 
 
-class VectorBuilder(Generic[T]):
+class VectorBuilder[T]:
     """One protocol's next vector. Each append comes with a *call*, which stands for its request.
 
     `respond(calls, outcomes)` gets every call once, with the others that end at the same time.
@@ -55,11 +55,12 @@ class VectorBuilder(Generic[T]):
             self._respond(calls[at : at + len(outcomes)], outcomes)
 
         try:
-            writes = self._context.live_replica().writes
-        except Problem as problem:
-            respond(0, [problem] * len(calls))
+            replica = self._context.live_replica()
+            replica.status.check_voters_joined()
+        except (Problem, NotReady) as refusal:
+            respond(0, [refusal] * len(calls))
         else:
-            writes.submit_appends(appends, respond, timeout_s=self._timeout_s)
+            replica.writes.submit_appends(appends, respond, timeout_s=self._timeout_s)
 
 
 def respond_to_callbacks(

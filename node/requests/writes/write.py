@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Hashable
 from time import perf_counter
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -29,10 +29,10 @@ from ..admission.thresholds import TINY_BYTES
 from ..admission.turns import Flow, Kind, Turn
 from ..context import Context
 from ..problems import Problem
+from ..stalls import Period
 
 __all__ = ["Kind", "Write", "is_budget_refusal"]
 
-T = TypeVar("T")
 Route: TypeAlias = tuple[str, str]
 """The labels `route` and `method` of the request metrics."""
 Charging: TypeAlias = Literal["on_arrival", "at_end"]
@@ -54,10 +54,18 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
     """The caller whose quota and token apply; it grants no rights."""
     began: float = 0.0
     """The `perf_counter` from which its duration is measured."""
+    period: Period | None = None
+    """The earliest period between stalls in which it may have been sent."""
+    own_changes: dict[str, float] | None = None
+    """The `clock.now` at which waiting requests of its connection created or deleted topics."""
     held_bytes: int = 0
     """Bytes of the body budget that it holds."""
     quota_bytes: int = 0
     """Bytes to charge `at_end`: the largest size that the body has had, as sent or expanded."""
+    calls: int = 1
+    """Number of the client's calls that share the request. A refused request counts as one."""
+    unknown_keys: int = 0
+    """Number of those calls that have found no record of their key."""
     _size: int = 0
     """Size of the whole body, as far as it is known."""
     _was_unknown: bool = False
@@ -69,6 +77,18 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
     def begin(self, began: float) -> None:
         self.began, self._is_in_flight = began, True
         self.context.in_flight += 1
+
+    # ---- stalls
+
+    def has_waited_in_stall(self) -> bool:
+        """Return whether this node may have stalled since the request was sent."""
+        return self.context.stalls.has_ended(self.period)
+
+    @property
+    def stalled_at(self) -> float:
+        """The `clock.now` within the first such stall."""
+        assert self.period is not None
+        return self.period.ended_at
 
     # ---- the token
 
@@ -82,6 +102,17 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
             caller.admit()
         if self.charging == "on_arrival":
             caller.charge(size)
+
+    def admit_calls(self, calls: int) -> None:
+        """Let the admitted request stand for `calls`. Raises Problem `throttled`."""
+        self.caller.admit_more(calls - 1)
+        self.calls = calls
+
+    def keep_calls(self, calls: int) -> None:
+        """Count only `calls`, and at least the request: the client will send the others again."""
+        calls = max(calls, 1)
+        self.caller.refund_request(self.calls - calls)
+        self.calls = calls
 
     async def wait_for_quota(self, *, is_control: bool) -> None:
         """Wait until the caller's quota has room, then charge this request to it.
@@ -199,7 +230,7 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         await self._entered.grow(size)
         self.check_token()
 
-    async def run(self, decode: Callable[[], T]) -> T:
+    async def run[T](self, decode: Callable[[], T]) -> T:
         """Wait for the turn, and return the result of `decode`, which runs on a thread."""
         await self.wait_for_turn()
         return await self._entered.run(decode)
@@ -228,19 +259,26 @@ class Write(msgspec.Struct, kw_only=True, eq=False):
         error: Exception | None = None,
         *,
         is_timed: bool = True,
-        count: int = 1,
+        others: int = 0,
     ) -> None:
         """Charge, count and release the write; `status` is None if it gets no response.
 
-        `count` includes writes that began and ended with this one, and were only released.
+        `others` counts the calls of writes that began and ended with this one, and were only
+        released.
         """
+        if self.calls > 1 and status != 200:
+            self.keep_calls(1)
         if error is not None:
             self.count_if_overload(error)
         if self.charging == "at_end":
             self.caller.charge(self.quota_bytes)
         self.release()
-        traffic = self.context.traffic
-        traffic.count_response(route, status, count)
+        traffic, count = self.context.traffic, self.calls + others
+        if self.unknown_keys and status == 200:
+            traffic.count_response(route, 404, self.unknown_keys)
+            traffic.count_response(route, 200, count - self.unknown_keys)
+        else:
+            traffic.count_response(route, status, count)
         if is_timed:
             traffic.time(route, perf_counter() - self.began, count)
 

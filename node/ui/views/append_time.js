@@ -11,7 +11,7 @@ export function AppendTime({ stream, offset }) {
     const query = new URLSearchParams({ offset, until: offset + 1, limit: 1, append_time: 1 });
     get(`v1/streams/${encodeURIComponent(stream)}/records?${query}`, { signal: stop.signal }).then(
       (page) => setTime(page.records[0]?.append_time),
-      () => setTime(undefined), // the record was removed, or the node is too old
+      () => setTime(undefined), // the record was removed
     );
     return () => stop.abort();
   }, [stream, offset]);

@@ -3,9 +3,9 @@
 import { get, send } from "../api.js";
 import { NOTHING, briefList, count, plural } from "../format.js";
 import { Ago, Dialog, Loaded, Table } from "../parts.js";
-import { link } from "../router.js";
+import { link, recordLink } from "../router.js";
 import { usePolled } from "../store.js";
-import { sum, topicOf } from "../topics.js";
+import { covers, isSamePartition, sum, topicOf } from "../topics.js";
 import { html, useState } from "../vendor/preact.js";
 import { Receivers } from "./readers.js";
 
@@ -29,13 +29,13 @@ export function useDeadLetters(isWanted) {
 /** Return the number of a group's open letters; with `origin`, only of that stream's jobs. */
 const countOf = ({ sources }, group, origin) =>
   sources
-    .filter((each) => each.group === group && (!origin || each.origin === origin))
+    .filter((each) => each.group === group && (!origin || isSamePartition(each.origin, origin)))
     .reduce((sum, each) => sum + each.open, 0);
 
 /** Links to the open dead letters that a group made of the jobs of one stream, or with `totals` one topic. */
 export function DeadLetters({ of: { group, stream: name, jobs, totals }, found }) {
   if (!jobs) return null;
-  const isOwn = (source) => source.group === group && (totals ? topicOf(source.origin) : source.origin) === name;
+  const isOwn = (source) => source.group === group && (totals ? covers : isSamePartition)(name, source.origin);
   const links = found.streams.flatMap((counted) => {
     const { stream, open } = counted;
     const sources = counted.sources.filter(isOwn);
@@ -48,11 +48,13 @@ export function DeadLetters({ of: { group, stream: name, jobs, totals }, found }
   return links.length ? links : html`<i>${found.is_complete ? "none" : "…"}</i>`;
 }
 
-/** A stream's open letters, if it has any; with `group` and perhaps `origin`, only theirs. */
+/** The open letters of each partition that `stream` covers; with `group` and perhaps `origin`, only theirs. */
 export function OpenLetters({ stream, group, origin }) {
-  const counted = useDeadLetters(true).streams.find((each) => each.stream === stream);
-  const open = counted && (group ? countOf(counted, group, origin) : counted.open);
-  return open ? html`<${List} ...${{ stream, group, origin, open }} />` : null;
+  const covered = useDeadLetters(true).streams.filter((each) => covers(stream, each.stream));
+  return covered.map((counted) => {
+    const open = group ? countOf(counted, group, origin) : counted.open;
+    return open > 0 && html`<${List} key=${counted.stream} stream=${counted.stream} ...${{ group, origin, open }} />`;
+  });
 }
 
 /** Return a page with the first `limit` letters that match, joined from several if they are rare. */
@@ -76,11 +78,11 @@ function List({ stream, group, origin, open }) {
     const choose = (Action) => () => setChosen({ Action, page, records: letters.map((each) => each.record) });
     return html`${letters.every((each) => each.may_resend) &&
     html`<button type="button" onClick=${choose(ResendOpen)}>Resend${suffix}</button>`}
-    ${" "}${mayDismiss(page) && html`<button type="button" onClick=${choose(Dismiss)}>Dismiss${suffix}</button>`}`;
+    ${" "}${page.may_dismiss && html`<button type="button" onClick=${choose(Dismiss)}>Dismiss${suffix}</button>`}`;
   };
   return html`<section class="letters" aria-label="Open dead letters">
     <header>
-      <h2>${plural(open, "open dead letter")}</h2>
+      <h2>${plural(open, "open dead letter")}${stream.includes("@") && ` in ${stream}`}</h2>
       <input
         type="search"
         placeholder="Find by error"
@@ -114,12 +116,10 @@ function List({ stream, group, origin, open }) {
   </section>`;
 }
 
-const mayDismiss = (page) => page.may_dismiss && page.has_marks;
-
 const Row = ({ stream, record, children }) =>
   html`<tr>
     <th scope="row" class="number">
-      <a href=${link(["streams", stream, String(record.offset)])}>${count(record.offset)}</a>
+      <a href=${recordLink(stream, record.offset)}>${count(record.offset)}</a>
     </th>
     <td class="wide"><${Ago} at=${record.timestamp} /></td>
     <td class="wide data">${record.headers["cute-group"] ?? NOTHING}</td>
@@ -140,7 +140,7 @@ export function LetterActions({ stream, record }) {
   return html`<div class="does letter">
     <span>This dead letter ${letter.state === "open" ? "is" : "was"} ${letter.state}.</span>
     ${letter.may_resend && button(letter.state === "open" ? ResendOpen : ResendAgain, "Resend")}
-    ${letter.state === "open" && mayDismiss(page) && button(Dismiss, "Dismiss")}
+    ${letter.state === "open" && page.may_dismiss && button(Dismiss, "Dismiss")}
     ${Action && html`<${Action} stream=${stream} page=${page} records=${[record]} onClose=${() => setAction(null)} />`}
   </div>`;
 }
@@ -150,7 +150,8 @@ const ResendAgain = (props) => html`<${Resend} ...${props} ifOpen=${false} />`;
 
 function Resend({ stream, page, records, ifOpen, onClose }) {
   const isOne = records.length === 1;
-  const condition = page.has_marks ? { if_open: ifOpen, stream_id: page.id } : {};
+  const [allGroups, setAllGroups] = useState(false);
+  const condition = { if_open: ifOpen, stream_id: page.id, ...(allGroups && { all_groups: true }) };
   const resend = ({ offset }) => send("POST", pathOf(stream, "resend"), { offset, ...condition });
   const resendOne = async () => {
     const receipt = await resend(records[0]);
@@ -180,10 +181,15 @@ function Resend({ stream, page, records, ifOpen, onClose }) {
       with its key and its original headers. Every group on that stream receives it as a new record.
     </p>
     <${OtherGroups} letters=${records} />
+    <p>
+      <label>
+        <input type="checkbox" checked=${allGroups} onChange=${(event) => setAllGroups(event.target.checked)} />
+        ${" "}Resend to all groups, even if others repeat their work
+      </label>
+    </p>
     ${!ifOpen && html`<p>This letter is not open: its job may already have run.</p>`}
     <p>
-      ${isOne ? "This" : "Each"} dead letter stays until retention or a trim removes it.${" "}
-      ${page.has_marks ? "It is marked as resent." : "It also stays open, because the cluster is below feature level 8."}
+      ${isOne ? "This" : "Each"} dead letter stays until retention or a trim removes it. It is marked as resent.
     </p>
   <//>`;
 }

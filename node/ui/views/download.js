@@ -2,6 +2,7 @@
 
 import { count, plural } from "../format.js";
 import { Failure, say } from "../parts.js";
+import { storedName } from "../topics.js";
 import { html, useEffect, useRef, useState } from "../vendor/preact.js";
 
 const RECORDS_MAX = 100_000;
@@ -63,7 +64,10 @@ async function collect(pages, isAscending, onProgress) {
 }
 
 /** `event` and `id` describe the response, not the record. */
-const lineOf = ({ event, id, ...record }) => `${JSON.stringify(record)}\n`;
+function lineOf({ event, id, ...record }) {
+  const stream = record.stream && storedName(record.stream);
+  return `${JSON.stringify({ ...record, stream })}\n`;
+}
 
 function save(file, name) {
   const href = URL.createObjectURL(file);

@@ -4,7 +4,7 @@ import { NOTHING, briefList, plural } from "../format.js";
 import { getListing, useRows } from "../listings.js";
 import { Empty, Find, Loaded, Long, Runbook, Table } from "../parts.js";
 import { usePolled } from "../store.js";
-import { coversAny, isOnPattern, numbered } from "../topics.js";
+import { covers, coversAny, isOnPattern, isSamePartition, numbered, topicOf } from "../topics.js";
 import { html, useState } from "../vendor/preact.js";
 import { UnderWay } from "./jobs.js";
 import { Positions, positionsOf, rowsOf } from "./positions.js";
@@ -52,8 +52,8 @@ function UnreadPartitions({ group }) {
   const partial = group.streams.filter((each) => each.unread_partitions);
   const note = ({ stream, unread_partitions: unread }) =>
     html`<p role="note" class="caution">
-      <b>This group does not read ${plural(unread.length, "partition")} of ${stream}:</b>${" "}
-      ${briefList(unread, PARTITIONS_NAMED)}. Its lag omits their records. To read them, pass${" "}
+      <b>This group does not read ${plural(unread.length, "partition")} of ${topicOf(stream)}:</b>${" "}
+      ${briefList(unread, PARTITIONS_NAMED)}. Its lag omits their records. To read them, pass the topic's name and${" "}
       <code>partition="all"</code> to <code>consume</code> or <code>work</code>. <${Runbook} name="group-partitions" />
     </p>`;
   return html`<${Long} all=${partial}>${(shown) => shown.map(note)}<//>`;
@@ -97,17 +97,18 @@ async function positionsIn(stream, names, filters, signal) {
     return { positions: rowsOf(listing), total: listing.total };
   };
   const [direct, global] = await Promise.all([
-    list({ ...filters, streams: stream.address, waits: 1, totals: 1 }),
+    list({ ...filters, streams: stream.name, waits: 1, totals: 1 }),
     list({ global_order: 1, waits: 1 }),
   ]);
   const labelled = (row) => (stream.all.length > 1 && !row.totals ? { ...row, label: numbered(row.stream) } : row);
-  const own = direct.positions.filter((each) => names.includes(each.stream)).map(labelled);
+  const own = direct.positions.filter((each) => covers(stream.name, each.stream)).map(labelled);
   const positions = [...own, ...global.positions.filter((each) => isOnPattern(each) && coversAny(each, names))];
   const omitted = (direct.total ?? own.length) - own.length;
   if (omitted) return { positions, total: positions.length + omitted }; // Groups without a commit come last.
   const listed = new Set(own.map((each) => each.group));
-  for (const { group, members, stream: name } of (await list({ stream: stream.name })).positions) {
-    if (name === stream.name && members.length && !listed.has(group)) positions.push({ group, members, stream: "" });
+  for (const { group, members, stream: name } of (await list({ stream: numbered(stream.name) })).positions) {
+    const isSubscribed = isSamePartition(name, stream.name) && members.length > 0;
+    if (isSubscribed && !listed.has(group)) positions.push({ group, members, stream: "" });
   }
   return { positions };
 }

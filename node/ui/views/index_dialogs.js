@@ -36,6 +36,7 @@ export function CreateIndex({ stream, onClose }) {
       </select>
     <//>
     <p>Every node scans ${plural(stream.count, "record")}. Appends continue meanwhile.</p>
+    <${Scope} stream=${stream} />
   <//>`;
 }
 
@@ -49,5 +50,9 @@ export function DropIndex({ stream, index, onClose }) {
       Searches by ${index.name} will be refused. No records are deleted. To recreate the index, all
       nodes must scan ${count(stream.count)} records again.
     </p>
+    <${Scope} stream=${stream} />
   <//>`;
 }
+
+const Scope = ({ stream: { all, name, isWhole } }) =>
+  all.length > 1 && html`<p>This applies ${isWhole ? `to all ${count(all.length)} partitions` : `only to ${name}`}.</p>`;

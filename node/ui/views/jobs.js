@@ -3,7 +3,7 @@
 import { get } from "../api.js";
 import { NOTHING, about, count } from "../format.js";
 import { Ago, Loaded, Table } from "../parts.js";
-import { link } from "../router.js";
+import { recordLink } from "../router.js";
 import { usePolled } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
 
@@ -44,7 +44,7 @@ const Jobs = ({ stream, jobs }) =>
     ${jobs.map(
       (job) => html`<tr key=${job.offset}>
         <th scope="row" class="number">
-          <a href=${link(["streams", stream, String(job.offset)])}>${count(job.offset)}</a>
+          <a href=${recordLink(stream, job.offset)}>${count(job.offset)}</a>
         </th>
         <td>${stateOf(job)}</td>
         <td class="data">${job.member ?? NOTHING}</td>

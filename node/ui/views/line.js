@@ -3,7 +3,7 @@
 import { count, moment } from "../format.js";
 import { isScalar, levelOf, lineOf, textOf } from "../lines.js";
 import { Copy, Time } from "../parts.js";
-import { link } from "../router.js";
+import { recordLink } from "../router.js";
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js";
 import { Level, Message, Trace, Value, visible } from "./line_text.js";
 import { marked } from "./text_search.js";
@@ -66,7 +66,7 @@ function Line({ name, record, pattern, actions, isMarked, onToggle }) {
 }
 
 function Opened({ name, record, line, pattern, actions }) {
-  const address = link(["streams", name, String(record.offset)]);
+  const address = recordLink(name, record.offset);
   const fields = useMemo(() => {
     const whole = (text) => [marked(visible(text.slice(0, OPENED_CHARS)), pattern), text.length > OPENED_CHARS && "…"];
     const rows = line.fields.map(

@@ -7,6 +7,7 @@ import { LEVELS, isScalar, lineOf, nameOf, termOf } from "../lines.js";
 import { Empty, Failure } from "../parts.js";
 import { pathOf, useLog, usePages } from "../reading.js";
 import { go, link } from "../router.js";
+import { numbered } from "../topics.js";
 import { html, useEffect, useLayoutEffect, useMemo, useState } from "../vendor/preact.js";
 import { Around } from "./around.js";
 import { Download } from "./download.js";
@@ -49,7 +50,7 @@ export async function sampleOf(stream, order, signal) {
  * `sample` has some of the newest records.
  */
 export function Lines({ stream, query, sample }) {
-  const asked = { ...query, by: null, all: null };
+  const asked = { ...query, by: null };
   const [run, setRun] = useState(0);
   const path = ["streams", stream.name];
   const change = (changes) => go(path, { ...asked, ...changes });
@@ -69,7 +70,7 @@ export function Lines({ stream, query, sample }) {
         document.querySelector(".top-values")?.scrollIntoView({ block: "nearest" });
       },
       around: (record, field) =>
-        link(["streams", record.stream], { ...asked, ...NOT_AROUND, show: "lines", around: record.offset, same: field && name(field) }),
+        link(["streams", numbered(record.stream)], { ...asked, ...NOT_AROUND, show: "lines", around: record.offset, same: field && name(field) }),
     };
   }, [terms, JSON.stringify(asked)]);
   if (asked.around && terms) return html`<${Around} ...${{ stream, asked, pattern, actions }} indexes=${terms.indexes} />`;
@@ -161,7 +162,7 @@ function Terms({ groups, onChange }) {
 function Stored(props) {
   const { stream, asked, sample, terms, pattern, actions } = props;
   const { top, ...selection } = asked;
-  const found = usePages(stream, { ...selection, by: "query", all: "1" });
+  const found = usePages(stream, { ...selection, by: "query" });
   const known = new Set(namesIn(sample, actions));
   const unknown = new Set(terms?.groups.flat().flatMap((term) => (term.indexed || known.has(term.name) ? [] : term.name)));
   return html`<${Results} ...${props} found=${found}>
@@ -178,7 +179,7 @@ function Stored(props) {
 function Live(props) {
   const { stream, asked, pattern, actions } = props;
   const { q, level } = asked;
-  const found = useLog({ streams: stream.all[0].name, q, level, ...textsOf(asked) }, true);
+  const found = useLog({ streams: stream.name, q, level, ...textsOf(asked) }, true);
   const { records, isBusy, hasSkipped, problem } = found;
   return html`<${Results} ...${props} found=${found}>
     <p class="hint" role="status">

@@ -6,8 +6,9 @@ import { Long, SHOWN } from "../parts.js";
 import { pathOf } from "../reading.js";
 import { isCompacted } from "../settings.js";
 import { usePolled } from "../store.js";
-import { sum } from "../topics.js";
+import { isSamePartition, numbered, sum } from "../topics.js";
 import { html } from "../vendor/preact.js";
+import { useDeadLetters } from "./dead_letters.js";
 import { READERS_PERIOD_MS, Unchecked, findReaders } from "./readers.js";
 
 /** Return the number of a partition's removed offsets from `offset` on. */
@@ -24,10 +25,11 @@ export function Loss({ parts, isWhole }) {
   const readers = usePolled((signal) => findReaders(names, signal), READERS_PERIOD_MS, [names.join()]);
   const askTimes = (signal) => (gone && parts.length === 1 ? timesOf(parts[0], signal) : []);
   const [oldest, newest] = usePolled(askTimes, READERS_PERIOD_MS, [names[0], parts[0].to]).data ?? [];
+  const letters = useDeadLetters(true).streams.flatMap((counted) => letterWarnings(counted, parts));
   if (!readers.data && !readers.problem) return html`<div class="loading"></div>`;
   const groups = readers.data ?? [];
   const committed = groups.filter((each) => each.positions.length).map((each) => each.name);
-  const warnings = groups.flatMap((reader) => warningsFor(reader, parts));
+  const warnings = [...letters, ...groups.flatMap((reader) => warningsFor(reader, parts))];
   const records = (number) => capital((number ? upTo(parts[0]) : "") + plural(number, "record"));
   return html`<${Long} all=${warnings}>
     ${(shown) => html`<ul class="changes">
@@ -57,11 +59,24 @@ function timesOf(part, signal) {
   return Promise.all([part.log_start_offset, part.to - 1].map(timeAt));
 }
 
+/** Return sentences on one stream's open dead letters: those that go, and those that were made of jobs in `parts`. */
+function letterWarnings({ stream, open, sources }, parts) {
+  const partOf = (name) => parts.find((each) => isSamePartition(each.name, name));
+  const lost = partOf(stream) ? Math.min(open, removedFrom(partOf(stream))) : 0;
+  const copies = sum(sources, (source) => (partOf(source.origin) ? source.open : 0));
+  const warnings = [];
+  if (lost) warnings.push(`Up to ${plural(lost, "open dead letter")} will be lost.`);
+  if (copies) {
+    warnings.push(`Its jobs have ${plural(copies, "open dead letter")} in ${stream}, with copies that this does not remove.`);
+  }
+  return warnings;
+}
+
 /** Return sentences on the removed records that a group has not read. */
 function warningsFor({ name, positions, patterns }, parts) {
-  const offsets = new Map(positions.map((each) => [each.stream, each.offset ?? 0]));
-  const begun = parts.filter((each) => offsets.has(each.name));
-  const unread = sum(begun, (each) => removedFrom(each, offsets.get(each.name)));
+  const offsets = new Map(positions.map((each) => [numbered(each.stream), each.offset ?? 0]));
+  const begun = parts.filter((each) => offsets.has(numbered(each.name)));
+  const unread = sum(begun, (each) => removedFrom(each, offsets.get(numbered(each.name))));
   const untouched = sum(parts, removedFrom) - sum(begun, removedFrom);
   const share = (number) => `${upTo(parts[0])}${count(number)} of them`;
   const warnings = [];

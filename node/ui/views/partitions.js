@@ -3,7 +3,7 @@
 import { count, plural } from "../format.js";
 import { Find, Long } from "../parts.js";
 import { link } from "../router.js";
-import { numbered, sum } from "../topics.js";
+import { sum, topicOf } from "../topics.js";
 import { html, useState } from "../vendor/preact.js";
 import { StreamTable } from "./streams.js";
 
@@ -12,11 +12,11 @@ const NEAR = 10; // Number of partitions linked before and after this one.
 /** Says what the page covers. The links apply the same query to another partition, or to all. */
 export function PartitionLinks({ stream, query }) {
   const { all, isWhole } = stream;
-  const topic = all[0].name;
-  const number = all.findIndex((each) => each.name === stream.name);
+  const topic = topicOf(stream.name);
+  const number = isWhole ? 0 : all.findIndex((each) => each.name === stream.name);
   const first = Math.max(0, number - NEAR);
-  const near = all.slice(first, number + NEAR + 1).map((each) => numbered(each.name));
-  const queryOfAll = query.by === "offset" ? {} : { ...query, all: query.by && "1" };
+  const near = all.slice(first, number + NEAR + 1).map((each) => each.name);
+  const queryOfAll = query.by === "offset" || query.around ? {} : query;
   return html`<p role="note" class="partitions">
     ${isWhole
       ? html`<span>All ${count(all.length)} partitions. Show one:</span>`
@@ -28,9 +28,9 @@ export function PartitionLinks({ stream, query }) {
     ${near.map(
       (name, at) => html`<a
         class="button"
-        href=${link(["streams", name], { ...query, all: null })}
+        href=${link(["streams", name], query)}
         aria-label=${name}
-        aria-current=${name === stream.address ? "page" : undefined}
+        aria-current=${name === stream.name ? "page" : undefined}
         >${first + at}</a
       >`,
     )}
@@ -40,7 +40,7 @@ export function PartitionLinks({ stream, query }) {
 
 export function Partitions({ stream }) {
   const [wanted, setWanted] = useState("");
-  const rows = stream.all.map((each) => ({ ...each, name: numbered(each.name), partitions: undefined }));
+  const rows = stream.all.map((each) => ({ ...each, partitions: undefined }));
   return html`<p><${Find} wanted=${wanted} onFind=${setWanted} /></p>
     <${Long} all=${rows} wanted=${wanted} textOf=${(each) => each.name}>
       ${(found) => html`<${StreamTable} label="Partitions" streams=${found} />`}

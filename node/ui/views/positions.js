@@ -2,7 +2,7 @@
 
 import { NOTHING, about, briefList, count, plural, span } from "../format.js";
 import { Ago, Long, Table } from "../parts.js";
-import { link } from "../router.js";
+import { link, recordLink } from "../router.js";
 import { isOnPattern, numbered, topicOf } from "../topics.js";
 import { html } from "../vendor/preact.js";
 import { DeadLetters, useDeadLetters } from "./dead_letters.js";
@@ -41,7 +41,7 @@ const byWait = (one, other) =>
 function addressOf(position, offset) {
   const { stream, label } = position;
   if (isOnPattern(position)) return link(["log"], { streams: stream.slice(1), until: offset });
-  return link(offset === undefined ? ["streams", label] : ["streams", stream, String(offset)]);
+  return offset === undefined ? link(["streams", label]) : recordLink(stream, offset);
 }
 
 /** One row for each position, the longest wait first. A position with `totals` stands for a whole topic. */

@@ -19,16 +19,16 @@ export async function findReaders(names, signal) {
   const streams = names.length > 1 ? topic : numbered(names[0]);
   const [positioned, subscribed] = await Promise.all([
     getListing("v1/groups", { streams, global_order: 1 }, signal),
-    getListing("v1/groups", { stream: names[0] }, signal),
+    getListing("v1/groups", { stream: numbered(names[0]) }, signal),
   ]);
   const readers = new Map();
   for (const { name, streams: all, members = [] } of subscribed.groups) {
     if (!all.some((each) => topicOf(each.stream) === topic)) continue;
     readers.set(name, { name, positions: [], patterns: [], hasKafkaMembers: members.length > 0 });
   }
-  const wanted = new Set(names);
+  const wanted = new Set(names.map(numbered));
   for (const { name, streams: all } of positioned.groups) {
-    const positions = all.filter((each) => wanted.has(each.stream));
+    const positions = all.filter((each) => wanted.has(numbered(each.stream)));
     const patterns = all.filter((each) => isOnPattern(each) && coversAny(each, names)).map((each) => each.stream.slice(1));
     if (positions.length || patterns.length) readers.set(name, { ...readers.get(name), name, positions, patterns });
   }

@@ -3,7 +3,8 @@
 import { NOTHING, count, moment, size } from "../format.js";
 import { lineOf } from "../lines.js";
 import { Copy, Time } from "../parts.js";
-import { link } from "../router.js";
+import { link, recordLink } from "../router.js";
+import { numbered } from "../topics.js";
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact.js";
 import { AppendTime } from "./append_time.js";
 import { LetterActions, originOf } from "./dead_letters.js";
@@ -75,7 +76,7 @@ function headerLine(record) {
 }
 
 function Whole({ stream, record, pattern, label }) {
-  const address = link(["streams", stream, String(record.offset)]);
+  const address = recordLink(stream, record.offset);
   const headers = headersOf(record);
   return html`<div class="record">
     <dl class="facts">
@@ -105,7 +106,7 @@ function Whole({ stream, record, pattern, label }) {
     <${Content} text=${record.value} binary=${record.value_b64} pattern=${pattern} />
     ${originOf(record) !== undefined && html`<${LetterActions} stream=${stream} record=${record} />`}
     <p class="does">
-      <a class="button" href=${link(["streams", stream], { show: "lines", around: record.offset })}>Surrounding lines</a>
+      <a class="button" href=${link(["streams", numbered(stream)], { show: "lines", around: record.offset })}>Surrounding lines</a>
       ${record.value != null && html`<${Copy} text=${record.value} label="Copy the value" />`}
       <${Copy} text=${new URL(address, document.baseURI).href} label="Copy the link" />
     </p>

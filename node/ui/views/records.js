@@ -3,7 +3,7 @@
 import { count } from "../format.js";
 import { termOf } from "../lines.js";
 import { Failure } from "../parts.js";
-import { coversAll, useLog, usePages, useTail, withoutIndex } from "../reading.js";
+import { useLog, usePages, useTail, withoutIndex } from "../reading.js";
 import { go, link } from "../router.js";
 import { numbered } from "../topics.js";
 import { html, useMemo, useState } from "../vendor/preact.js";
@@ -13,7 +13,7 @@ import { Mismatches } from "./mismatches.js";
 import { Hints, QueryFields, Scanned } from "./query.js";
 import { Row } from "./record.js";
 import { Removed, startsOf } from "./removed.js";
-import { Switch, TextFields, hasText, patternOf, textsOf } from "./text_search.js";
+import { TextFields, hasText, patternOf, textsOf } from "./text_search.js";
 
 const LITERAL = /^(-?\d[\d.eE+-]*|true|false|null)$/;
 const WAYS = {
@@ -30,7 +30,6 @@ export function Records({ stream, offset, query, isChosen }) {
   const asked = offset === undefined ? { ...query } : { by: "offset", q: offset };
   if (isChosen) asked.show = "records";
   if (!WAYS[asked.by]) asked.by = "newest";
-  if (stream.isWhole) asked.all = "1";
   const isFollowing = asked.by === "newest" && query.follow === "1";
   return html`<${Finder} key=${JSON.stringify(asked)} stream=${stream} asked=${asked} />
     ${isFollowing
@@ -45,9 +44,7 @@ function Finder({ stream, asked }) {
   const [times, setTimes] = useState({ from: asked.from, to: asked.to });
   const { show } = asked;
   const [text, setText] = useState(textsOf(asked));
-  const isTopic = stream.all.length > 1 && by !== "offset";
-  const [all, setAll] = useState(asked.all);
-  const path = ["streams", stream.address];
+  const path = ["streams", stream.name];
   const choose = (event) => {
     setBy(event.target.value);
     setWanted("");
@@ -56,15 +53,13 @@ function Finder({ stream, asked }) {
   const submit = (event) => {
     event.preventDefault();
     const way = { by, q: wanted, index: by === "index" ? index : null, ...(by === "query" && times) };
-    const partition = stream.isWhole ? numbered(stream.name) : stream.address;
-    if (isTopic && all) go(["streams", stream.all[0].name], { show, ...way, ...text, all });
-    else go(["streams", partition], { show, ...way, ...text });
+    go(path, { show, ...way, ...text });
   };
   const isFollowing = by === "newest" && asked.follow === "1";
   const filter = filterOf(asked);
   const live =
     hasText(asked) || filter
-      ? link(["log"], { streams: stream.address, ...filter, ...textsOf(asked), follow: "1" })
+      ? link(["log"], { streams: stream.name, ...filter, ...textsOf(asked), follow: "1" })
       : link(path, { show, follow: isFollowing ? null : "1" });
   return html`<form class="finder" onSubmit=${submit}>
     <select aria-label="Which records" value=${by} onChange=${choose}>
@@ -95,7 +90,6 @@ function Finder({ stream, asked }) {
             onInput=${(event) => setWanted(event.target.value)}
           />`}
     <${TextFields} asked=${text} onInput=${(changed) => setText({ ...text, ...changed })} />
-    ${isTopic && html`<${Switch} label="All partitions" value=${all} onInput=${setAll} />`}
     <button>Find</button>
     ${(by === "newest" || filter) &&
     html`<a class="button" role="button" aria-pressed=${isFollowing} href=${live}
@@ -114,38 +108,24 @@ function filterOf({ by, q, index, type }) {
 function Pages({ stream, asked, opened }) {
   const found = usePages(stream, asked);
   const pattern = useMemo(() => patternOf(asked), [asked.contains, asked.ignore_case]);
-  const starts = startsOf(coversAll(stream, asked) ? stream.all : [stream]);
+  const starts = startsOf(stream.isWhole ? stream.all : [stream]);
   const reachesStart = asked.by === "newest" ? !(found.more || found.isBusy) : asked.by !== "offset";
   return html`<${Failure} problem=${found.problem} />
     ${reachesStart && html`<${Removed} starts=${starts} from=${asked.by === "time" ? asked.q : asked.from} to=${asked.to} />`}
     <${Mismatches} reports=${found.mismatches} />
-    ${asked.by === "index" && html`<${Meant} stream=${stream} asked=${asked} />`}
     ${asked.by === "query" && html`<${Scanned} stream=${stream} q=${asked.q} /><${Hints} ...${{ stream, asked, found }} />`}
     ${found.records.length > 0 &&
     html`<${Download} key=${JSON.stringify(asked)} name=${stream.name} pages=${found.pages} isAscending=${found.isAscending} />`}
     <${List} stream=${stream} records=${found.records} opened=${opened} isBusy=${found.isBusy} pattern=${pattern} />
     <${Outcome} found=${found}>
-      ${asked.by === "newest" && !hasText(asked) ? html`<${First} stream=${stream} />` : noneIn(stream, asked)}
+      ${asked.by === "newest" && !hasText(asked) ? html`<${First} stream=${stream} />` : noneIn(stream)}
     <//>`;
 }
 
-const noneIn = (stream, asked) =>
-  stream.all.length > 1 && !coversAll(stream, asked)
+const noneIn = (stream) =>
+  stream.all.length > 1 && !stream.isWhole
     ? `No retained record in ${stream.name} matches. The other partitions, linked above, were not searched.`
     : "No retained record matches.";
-
-/** An index has the number 4711 and the text "4711" in different places. */
-function Meant({ stream, asked }) {
-  const { q, type } = asked;
-  if (!LITERAL.test(q)) return null;
-  const value = /\d/.test(q) ? "number" : "value";
-  const [meant, other] = type === "text" ? ["text", value] : [value, "text"];
-  const query = { ...asked, type: other === "text" ? "text" : null };
-  return html`<p class="hint">
-    Searched for the ${meant} ${q}.${" "}
-    <a href=${link(["streams", stream.address], query)}>Search for the ${other} ${q}</a>
-  </p>`;
-}
 
 const First = ({ stream }) =>
   html`Append one from the shell: <code>echo hello | cute produce ${stream.name}</code>`;

@@ -1,4 +1,4 @@
-// The note that a result lacks removed records. As in the Python client, retention counts only for a range of time.
+// The note that a result lacks removed records. Retention counts only for a range of time.
 
 import { get } from "../api.js";
 import { count, moment } from "../format.js";
@@ -34,8 +34,9 @@ export function Removed({ starts = {}, from, to }) {
 async function missedIn(name, [since, before], signal) {
   const path = pathOf({ name });
   const [stream, { records }] = await Promise.all([get(path, { signal }), get(`${path}/records?limit=1`, { signal })]);
-  const missed = { ...stream, at: Number(records[0]?.timestamp ?? stream.last_timestamp) };
+  const missed = { ...stream, name, at: Number(records[0]?.timestamp ?? stream.last_timestamp) };
   if (stream.config["cleanup.policy"] === "compact") return null;
+  if (stream.trimmed_until) return since >= stream.trimmed_until ? null : missed;
   if (since > missed.at) return null;
   const limits = RETENTION.filter((setting) => (stream.config[setting] ?? -1) !== -1);
   const isWhole = limits.join() === "retention.ms" && since >= Date.now() - Number(stream.config["retention.ms"]);

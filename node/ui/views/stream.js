@@ -6,10 +6,11 @@ import { areLines } from "../lines.js";
 import { ForAdmins, ForWriters } from "../live.js";
 import { Ago, Empty, Growth, Immutable, Loaded } from "../parts.js";
 import { useStreams } from "../rates.js";
+import { pathOf } from "../reading.js";
 import { link } from "../router.js";
 import { inWords, kept, recordCount } from "../settings.js";
 import { usePolled } from "../store.js";
-import { numbered, partitionsOf, topicOf, totalsOf } from "../topics.js";
+import { hasTopicNames, isSamePartition, partitionsOf, topicOf, totalsOf } from "../topics.js";
 import { html, useEffect, useState } from "../vendor/preact.js";
 import { AppendRecord } from "./append_dialog.js";
 import { OpenLetters } from "./dead_letters.js";
@@ -35,30 +36,30 @@ const TOPIC_TABS = ["lines", "partitions"];
 export function Stream({ path: [name, offset], query }) {
   const streams = useStreams({ streams: topicOf(name) });
   const all = partitionsOf(topicOf(name), streams.data ?? []);
-  const found = all.find((each) => numbered(each.name) === numbered(name));
+  const found = all.find((each) => isSamePartition(each.name, name));
   if (streams.data && !found) {
     return html`<h1 class="data">${name}</h1>
       <${Empty} title="There is no such stream">
         It was deleted, the name is misspelt, or your token may not read it. <a href="#/streams">All streams</a>
       <//>`;
   }
-  // Views get a stream with `all` partitions of its topic, and its name in links as `address`.
-  const isTopic = all.length > 1;
+  // Views get a topic, a partition or a plain stream, with `all` partitions of its topic.
   const scoped = () =>
-    isTopic && meansWholeTopic(name, offset, query)
-      ? { ...all[0], ...totalsOf(all), all, address: all[0].name, isWhole: true }
-      : { ...found, all, address: isTopic ? numbered(name) : found.name };
+    all.length > 1 && meansWholeTopic(name, offset, query)
+      ? { ...all[0], ...totalsOf(all), all, name: topicOf(name), isWhole: true }
+      : { ...found, all };
   return html`<${Loaded} from=${streams}>
     ${() => html`<${StreamPage} stream=${scoped()} offset=${offset} query=${query} />`}
   <//>`;
 }
 
-/** An offset belongs to one partition, and so does a search without `all`. */
-function meansWholeTopic(name, offset, { show, by, all, around }) {
-  if (offset !== undefined || by === "offset" || around) return false;
-  if (TOPIC_TABS.includes(show) || all === "1") return true;
-  return !by && !name.includes("@");
-}
+const hasOffset = (offset, { by, around }) => offset !== undefined || by === "offset" || Boolean(around);
+
+const meansWholeTopic = (name, offset, query) =>
+  !name.includes("@") || (TOPIC_TABS.includes(query.show) && !hasOffset(offset, query));
+
+const ChoosePartition = () =>
+  html`<${Empty} title="An offset belongs to one partition">Choose the partition above.<//>`;
 
 function StreamPage({ stream, offset, query }) {
   const [Open, setOpen] = useState(null);
@@ -70,16 +71,19 @@ function StreamPage({ stream, offset, query }) {
   const isOfRecords = offset !== undefined || ["offset", "time", "key", "index"].includes(query.by);
   const tabs = Object.keys(TABS).filter((key) => isTopic || key !== "partitions");
   const tab = tabs.includes(query.show) ? query.show : isOfRecords ? "records" : sample && usual;
-  const Shown = tab && (tab !== "lines" || sample) && TABS[tab][1];
-  const viewKey = [stream.id, stream.address, stream.all.length, appends].join();
+  const needsPartition = stream.isWhole && hasOffset(offset, query);
+  const Shown = needsPartition ? ChoosePartition : tab && (tab !== "lines" || sample) && TABS[tab][1];
+  const asked = offset === undefined ? query : { ...query, by: "offset", q: offset };
+  const linkedQuery = TOPIC_TABS.includes(tab) && !needsPartition ? {} : asked;
+  const viewKey = [stream.id, stream.name, stream.all.length, appends].join();
   const linkTo = (key) => {
-    const name = TOPIC_TABS.includes(key) ? stream.all[0].name : stream.address;
+    const name = TOPIC_TABS.includes(key) ? topicOf(stream.name) : stream.name;
     return link(["streams", name], { show: key === usual && sample ? null : key });
   };
   const button = (dialog, text, kind) =>
     html`<button type="button" class=${kind} onClick=${() => setOpen(() => dialog)}>${text}</button>`;
   return html`<div class="heading">
-      <div class="title"><h1 class="data">${stream.address}</h1><${Immutable} stream=${stream} /></div>
+      <div class="title"><h1 class="data">${stream.name}</h1><${Immutable} stream=${stream} /></div>
       <${ForAdmins}>
         ${button(AlterStream, "Alter")}
         ${stream.config.immutable !== true && [button(TrimStream, "Trim"), button(DeleteStream, "Delete", "danger")]}
@@ -95,7 +99,7 @@ function StreamPage({ stream, offset, query }) {
         : html`<${Fact} name="Next offset">${count(stream.high_watermark)}<//>`}
       <${Fact} name=${stream.isWhole ? "Retention of each" : "Retention"}>${kept(stream.config)}<//>
     </dl>
-    ${isTopic && tab && html`<${PartitionLinks} stream=${stream} query=${TOPIC_TABS.includes(tab) ? {} : query} />`}
+    ${isTopic && tab && html`<${PartitionLinks} stream=${stream} query=${linkedQuery} />`}
     ${offset === undefined && html`<${OpenLetters} key=${`letters ${stream.id}`} stream=${stream.name} />`}
     <div class="tab-bar">
       <nav class="tabs" aria-label="Stream views">
@@ -128,10 +132,16 @@ const Fact = ({ name, children }) =>
     <dd>${children}</dd>
   </div>`;
 
-function Indexes({ stream: shown }) {
-  const stream = shown.isWhole ? shown.all[0] : shown;
+function Indexes({ stream }) {
+  if (!stream.isWhole || hasTopicNames(stream)) return html`<${IndexList} stream=${stream} />`;
+  return html`<${Empty} title="Choose a partition above">
+    Until all nodes are upgraded, this tab covers one partition at a time. <code>cute index</code> covers the topic.
+  <//>`;
+}
+
+function IndexList({ stream }) {
   const [dialog, setDialog] = useState(null);
-  const path = `v1/streams/${encodeURIComponent(stream.name)}/indexes`;
+  const path = `${pathOf(stream)}/indexes`;
   const indexes = usePolled((signal) => get(path, { signal }), 2_000, [path]);
   const close = () => setDialog(null);
   const drop = (index) =>
@@ -144,12 +154,7 @@ function Indexes({ stream: shown }) {
       Drop
     </button>`;
   const create = () => setDialog(html`<${CreateIndex} stream=${stream} onClose=${close} />`);
-  return html`${shown.isWhole &&
-    html`<p>
-      Each partition has its own indexes. This tab lists, creates and drops those of ${numbered(stream.name)}. To index
-      all, use <code>cute index create --all-partitions</code>.
-    </p>`}
-    <${Loaded} from=${indexes}>
+  return html`<${Loaded} from=${indexes}>
       ${({ indexes: all }) =>
         all.length
           ? html`<${IndexTable}

@@ -5,6 +5,7 @@ import { count, plural } from "../format.js";
 import { Dialog, Field } from "../parts.js";
 import { go } from "../router.js";
 import { CHOICES, inWords, isLocked } from "../settings.js";
+import { topicOf } from "../topics.js";
 import { html, useState } from "../vendor/preact.js";
 import { Loss, upTo } from "./loss.js";
 import { usePartitionChoice } from "./partition_choice.js";
@@ -63,9 +64,10 @@ export function CreateStream({ onClose }) {
 }
 
 export function AlterStream({ stream: { all }, onClose }) {
-  // Partitions are altered together. A description lists `delete.idle.ms` only if it is set.
-  const stream = { ...all[0], config: { ...all[0].config } };
+  // Partitions are altered together. A description lists `delete.idle.ms` and `partitioner` only if they are set.
+  const stream = { name: topicOf(all[0].name), config: { ...all[0].config } };
   stream.config["delete.idle.ms"] ??= -1;
+  stream.config["partitioner"] ??= "unset";
   const [given, setGiven] = useState({});
   const isImmutable = stream.config.immutable === true;
   const changes = Object.entries(given).filter(([name, value]) => {
@@ -107,6 +109,8 @@ export function AlterStream({ stream: { all }, onClose }) {
     ${isImmutable && html`<p>This stream is immutable, so its retention and compaction cannot be changed.</p>`}
     ${changes.some(([name]) => name === "immutable") &&
     html`<p><b>An immutable stream can never be trimmed or deleted. This cannot be undone.</b></p>`}
+    ${changes.some(([name]) => name === "partitioner") &&
+    html`<p>If a key's hash changes, its new records can go to another partition, and overtake its older ones.</p>`}
     ${all.length > 1 && html`<p>This applies to all ${count(all.length)} partitions.</p>`}
     ${changes.some(([name]) => name.startsWith("retention.")) &&
     html`<p>Records beyond the new limits are deleted within seconds, and cannot be recovered.</p>`}
@@ -155,7 +159,7 @@ export function TrimStream({ stream, onClose }) {
 
 export function DeleteStream({ stream: { all }, onClose }) {
   const [typed, setTyped] = useState("");
-  const stream = all[0]; // partitions are deleted together
+  const stream = { ...all[0], name: topicOf(all[0].name) }; // partitions are deleted together
   const isEmpty = all.every((each) => each.count === 0);
   const act = async () => {
     await send("DELETE", pathOf(stream.name), undefined, { streamId: stream.id });

@@ -41,15 +41,11 @@ export function Streams() {
     ${dialog}`;
 }
 
-/** A node before 0.13.0 has no totals, and lists each partition. */
-function Name({ stream }) {
-  const partitions = count(stream.partitions?.length);
-  const scope = stream.totals ? `${partitions} partitions` : `partition 0 of ${partitions}`;
-  return html`<th scope="row">
+const Name = ({ stream }) =>
+  html`<th scope="row">
     <a href=${link(["streams", stream.name])}>${stream.name}</a><${Immutable} stream=${stream} />
-    ${stream.partitions && html` <span class="scope">${scope}</span>`}
+    ${stream.partitions && html` <span class="scope">${count(stream.partitions.length)} partitions</span>`}
   </th>`;
-}
 
 export const StreamTable = ({ label, streams }) =>
   html`<${Table}

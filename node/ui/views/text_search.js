@@ -40,7 +40,7 @@ function Excluded({ texts, onInput }) {
 }
 
 /** A checkbox for a parameter of the address, which is "1" or missing. */
-export const Switch = ({ label, value, onInput }) =>
+const Switch = ({ label, value, onInput }) =>
   html`<label>
     <input type="checkbox" checked=${value === "1"} onChange=${(event) => onInput(event.target.checked ? "1" : null)} />
     ${label}

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Set
 from itertools import islice
 from operator import itemgetter
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from ...engine.engine import Engine
 from ...model.partitions import base_stream_name, partitions_of
@@ -20,8 +20,6 @@ from ..pattern_groups import PatternGroups
 from .coverage import Coverage
 from .extents import estimated_age_ms
 from .pairs import Pair, position_names, whole_name
-
-K = TypeVar("K")
 
 ACTIVE_MS: Final = 86_400_000
 """Time for which a group counts as active after it committed, or was caught up."""
@@ -34,7 +32,7 @@ _ROWS_PER_COVERAGE: Final = 2
 """Cost of checking one group for unread partitions, in positions."""
 
 
-class Ranking(Generic[K]):
+class Ranking[K]:
     """The `size` keys with the highest scores; earlier keys win a tie."""
 
     def __init__(self, size: int) -> None:

@@ -1,7 +1,9 @@
-"""The partitions that a group leaves unread, although it reads their topic by its name.
+"""The partitions that a group leaves unread, although it reads the topic's first.
 
-Only the first partition is read by accident, because it has the topic's name. So a group is not
-reported if it has chosen its partitions: by their names, by a pattern, or with a Kafka client.
+Such a group usually began on a plain stream, or with a client for which the topic's name meant the
+first partition. A stored position cannot tell that from a deliberate `NAME@0`. A group is not
+reported if it has evidently chosen its partitions: later ones by their names, by a pattern, or with
+a Kafka client.
 """
 
 from __future__ import annotations

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, islice, zip_longest
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from ...runtime import clock
 from .census import ACTIVE_MS, UNREAD_SCORE, WAITING_MS, Census
 from .figures import GroupFigures
 from .pairs import Pair
-
-K = TypeVar("K")
 
 KEPT_S: Final = 3_600.0
 """Shortest time for which a name keeps its series: alerts compare it with its past."""
@@ -19,7 +17,7 @@ ABANDONED_MS: Final = 7 * 86_400_000
 """Time without a commit after which a group may have to leave the active groups' half."""
 
 
-class ExportedNames(Generic[K]):
+class ExportedNames[K]:
     """A bounded set whose members stay for at least `KEPT_S`, if they still exist."""
 
     def __init__(self) -> None:

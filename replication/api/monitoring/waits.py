@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from time import thread_time
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 from cute_logger.common.moments import due_header, due_ms
 from cute_logger.storage.batches.batch import Batch
@@ -30,9 +30,6 @@ from ...streams.global_order.order import RecordsRemoved, appended_after
 from ...streams.global_order.positions import GlobalPosition
 from ..decoder import batch_weight
 from ..reads import Reads
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 READ_ERRORS: Final = (ReplicationError, RecordsRemoved, StorageError, OSError)
 """Errors of a read, including TimeoutError. Monitoring continues without its result."""
@@ -252,7 +249,7 @@ def _due_time(batch: Batch, offset: int, *, is_job: bool) -> int | None:
     return batch.timestamp
 
 
-def _remember(cache: OrderedDict[K, V], key: K, value: V) -> None:
+def _remember[K, V](cache: OrderedDict[K, V], key: K, value: V) -> None:
     cache[key] = value
     cache.move_to_end(key)
     if len(cache) > CACHED_MAX:

@@ -10,13 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from ...model.patterns import Patterns, compile_patterns
 from ...model.types import CommitReceipt, GroupPosition
 from ..stream import Stream
-
-P = TypeVar("P", GroupPosition, CommitReceipt)
 
 ORDER_ID: Final = 10**18 - 1
 """Id of the pseudo-stream that stands for the global order; above any real stream's id."""
@@ -28,7 +26,9 @@ def order_as_stream(name: str, applied_index: int, cluster_id: str | None) -> St
     return stream
 
 
-def with_lag(position: P, last_index: Callable[[Patterns], int]) -> P:
+def with_lag[P: (GroupPosition, CommitReceipt)](
+    position: P, last_index: Callable[[Patterns], int]
+) -> P:
     """Return a global order position with its high watermark and lag filled in.
 
     The high watermark is the Raft index of the newest append to the matching streams.

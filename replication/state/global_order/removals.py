@@ -43,6 +43,12 @@ class Removal(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     It is later than `at` if trims had already emptied the stream.
     """
+    trimmed_until: Number | None = None
+    """Time after the timestamps of the records that were trimmed on request, in ms.
+
+    It is 0 once retention has removed records, as it would have removed the earlier ones too. It is
+    None if unknown, as below feature level 10.
+    """
 
 
 _Rows: TypeAlias = tuple[list[Removal], list[Removal], Removal | None]
@@ -70,11 +76,23 @@ class Removals:
         So the deletion of many streams `chat-…` causes no gap for a reader of `orders-*`.
         """
 
-    def record_trim(self, stream: Stream, before: int, index: int) -> None:
+    def record_trim(
+        self, stream: Stream, before: int, index: int, trimmed_until: int | None = None
+    ) -> None:
         """Record that the Raft entry at `index` is about to trim the stream to offset `before`."""
         row = stream.segments.row_at(before - 1)
         through = stream.segments.last_index if row is None else row.last_index
-        self.trims[stream.id] = Removal(stream.name, stream.id, through, index, stream.first_index)
+        if trimmed_until and (earlier := self.trims.get(stream.id)) is not None:
+            trimmed_until = max(trimmed_until, earlier.trimmed_until or 0)
+        self.trims[stream.id] = Removal(
+            stream.name, stream.id, through, index, stream.first_index, trimmed_until=trimmed_until
+        )
+
+    def record_restore(self, stream: Stream, index: int, trimmed_until: int) -> None:
+        """Record the time of a restored stream's earlier trims. No reader has missed a record."""
+        self.trims[stream.id] = Removal(
+            stream.name, stream.id, 0, index, stream.first_index, trimmed_until=trimmed_until
+        )
 
     def record_deletion(self, stream: Stream, index: int, *, by_prefix: bool = False) -> None:
         """Record that the Raft entry at `index` deletes the stream."""
@@ -125,7 +143,7 @@ class Removals:
         return (each for each in since if each.through > index)
 
     def dump(self) -> RemovalRows | None:
-        """Return the checkpoint section; None if it is empty, as older builds cannot decode it."""
+        """Return the checkpoint section; None if it is empty."""
         if not (self.trims or self._deletions):
             return None
         rows = [*self.trims.values()], [*self._deletions], self.forgotten

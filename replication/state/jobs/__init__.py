@@ -67,8 +67,14 @@ class JobTable:
 
     def forget(self, group: str, stream: str) -> None:
         if (queue := self._queues.pop((group, stream), None)) is not None:
-            queue.leave_total()
+            queue.move_to_total(JobTotal())
             self.removed.forget(group, stream)
+
+    def move(self, group: str, stream: str, other: JobTable) -> JobQueue:
+        """Move a queue to a table that has none for this group and stream, and return it."""
+        queue = other._queues[group, stream] = self._queues.pop((group, stream))
+        queue.move_to_total(other._total)
+        return queue
 
     def queue_keys(self) -> list[tuple[str, str]]:
         """Return the group and the stream of each queue."""

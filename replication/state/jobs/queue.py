@@ -112,10 +112,11 @@ class JobQueue:
         """Approximate number of free jobs: nothing in apply may depend on it."""
         return len(self._free)
 
-    def leave_total(self) -> None:
-        """Stop counting this queue's jobs with those of the other queues."""
+    def move_to_total(self, total: JobTotal) -> None:
+        """Count this queue's jobs in `total` from now on."""
         self._total.open_count -= len(self.open)
-        self._total = JobTotal(len(self.open))
+        self._total = total
+        total.open_count += len(self.open)
 
     def free_at(self) -> int | None:
         """Return the earliest time at which a delayed or leased job may become available."""

@@ -8,6 +8,7 @@ from the former owner is applied, whichever node leads.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -18,11 +19,13 @@ from ...model.group_metadata import Committer, GroupMetadata
 from ...model.limits import LIMITS, refusal
 from ..commands import PutGroup
 
+CONSUMER: Final = "consumer"
+"""The protocol type of the Kafka groups that read topics."""
 _BYTES_PER_SECTION = 1 << 20
 
 
 class GroupMetadataRows(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """Checkpoint section of group metadata; omitted if empty, as builds below level 6 reject it."""
+    """Checkpoint section of group metadata; omitted if empty."""
 
     rows: list[tuple[str, GroupMetadata]]
 
@@ -42,6 +45,11 @@ class GroupMetadataTable:
 
     def has_members(self, group: str) -> bool:
         return group in self.by_group and group not in self._empty
+
+    def has_subscriber(self, topic: str) -> bool:
+        """Return whether a consumer subscribes to the topic; in an empty one, few commit."""
+        consumers = (each for each in self.by_group.values() if each.protocol_type == CONSUMER)
+        return any(row.subscribes_to(topic) for each in consumers for row in each.members.values())
 
     def refusal_of(
         self, group: str, stream: str, committer: Committer | None

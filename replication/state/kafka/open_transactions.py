@@ -9,8 +9,9 @@ of its largest partitions spill to staging streams (`machine.py`), as do all lat
 partitions.
 
 A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not
-be committed, used a stream that was deleted, has offsets of a member that was replaced, or a leader
-held it in memory below feature level 6. Its producer must abort it. `losses.py` reports it.
+be committed, or has offsets of a member that was replaced. Below feature level 10 it is also lost
+with one of its streams or its producer's receipts, and below level 6 with the leader that held it.
+Its producer must abort it. `losses.py` reports it.
 """
 
 from __future__ import annotations
@@ -195,6 +196,7 @@ class OpenTransactionTable:
             if known and follows_refused(known.refused, append.stream, command.sequence):
                 return OutOfOrderSequence("a batch before it has to come again")
             refused = stream.refusal_of(append, stream.next_offset)
+            refused = refused or self._producers.pair_refusal(holder[0], stream.id)
             refused = refused or self._store_batch(holder, append, index, term, now)
             if refused is not None:
                 return refused
@@ -438,8 +440,17 @@ class OpenTransactionTable:
                 self.drop_for_producer(producer_id)
         self.due_at = min((each.ends_at for each in self.by_producer.values()), default=math.inf)
 
+    def drop_writes_to_deleted_streams(self) -> None:
+        """Keep only the writes that a commit just before the deletion would have left."""
+        for transaction in self.by_producer.values():
+            if deleted := {name for name in transaction.streams() if name not in self._streams}:
+                self.size -= transaction.size
+                transaction.drop_writes(deleted)
+                self.size += transaction.size
+                self._on_staging_dropped()
+
     def drop_for_stream(self) -> None:
-        """Drop the transactions that use a deleted stream, whose sequences were deleted with it."""
+        """Drop the transactions that use a deleted stream; only below feature level 10."""
         for transaction in list(self.by_producer.values()):
             if deleted := [name for name in transaction.streams() if name not in self._streams]:
                 detail = f"the stream {min(deleted)} was deleted"

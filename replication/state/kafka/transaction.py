@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 import msgspec
@@ -21,7 +21,7 @@ class StagedWrites(NamedTuple):
 
     staging_id: int
     summary: AppendBatch
-    """The batches' totals as an append without a body, which the commit validates again."""
+    """The batches' totals as an append without a body."""
 
 
 class Commit(NamedTuple):
@@ -62,6 +62,15 @@ class OpenTransaction(msgspec.Struct, array_like=True, tag=31):
         """Return the names of the streams that it appends to or commits offsets in."""
         named = {each.stream for each in self.appends} | {each.stream for each in self.commits}
         return named.union(self.staged)
+
+    def drop_writes(self, streams: Container[str]) -> None:
+        """Remove the batches and offsets of `streams`. Only the batches in memory free bytes."""
+        freed = sum(size_of(each) for each in self.appends if each.stream in streams)
+        # A size of 0 would mean that it never had writes, and so may have lost them.
+        self.size = max(self.size - freed, WRITE_BYTES)
+        self.appends = [each for each in self.appends if each.stream not in streams]
+        self.commits = [each for each in self.commits if each.stream not in streams]
+        self.staged = {name: each for name, each in self.staged.items() if name not in streams}
 
 
 class CommitterRows(msgspec.Struct, frozen=True, array_like=True, tag=32):

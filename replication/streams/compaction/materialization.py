@@ -55,7 +55,8 @@ class SegmentCopy:
         (self._reference,) = log.read(base_offset, 0, below_start=True)
         self.made: MergedSegment | None = None
         """Size, record count and digests of the new segment, once it is complete and durable."""
-        self.records_before = self._reference.span
+        self.records_before = 0
+        """Number of records copied so far."""
         self._files = files
         self._staging_id, start = source_of(self._reference)
         self._cursor, self._end = VerifyCursor(start), start + self._reference.span
@@ -80,10 +81,11 @@ class SegmentCopy:
             rebased.append(rebase_batch(self._reference, batch, self._chain))
             self._chain = rebased[-1].digest()
         self._writer.append(rebased)
+        self.records_before += sum(batch.count for batch in batches)
         if self._cursor.offset == self._end:
             self._writer.finish(self._chain)
             self.made = MergedSegment(
-                self._writer.size, self._reference.span, self._chain, self._reference.digest()
+                self._writer.size, self.records_before, self._chain, self._reference.digest()
             )
         return sum(batch.size for batch in batches) // PACE_FACTOR
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cute_logger.storage.compaction.bitmap import BitmapReader, WrongBitmap
 from cute_logger.storage.compaction.merge import Merge, MergedSegment, Run, swap
@@ -25,8 +25,6 @@ from .schedule import Pass
 
 STEP_BYTES = 64 << 10
 
-T = TypeVar("T")
-
 
 class Outcome(Enum):
     CONTINUES = "goes on"
@@ -35,7 +33,7 @@ class Outcome(Enum):
     DIFFERS = "differs from the leader's result"
 
 
-def result_or_error(step: Callable[[], T]) -> T | Exception:
+def result_or_error[T](step: Callable[[], T]) -> T | Exception:
     """Call `step`, and return its result or its exception.
 
     Disk errors other than DamagedBatch are raised instead.
@@ -231,7 +229,7 @@ class PassWork:
         size, planned = evaluated
         if planned is not None:
             self._planned, self._bitmap = planned, BitmapReader(planned.bitmap)
-            self._merge = Merge(log, planned.run, keeps_positions=self.plan.keeps_positions)
+            self._merge = Merge(log, planned.run, keeps_positions=True)
         return Step(size)
 
     def _step_merge(self) -> Step:
@@ -246,7 +244,13 @@ class PassWork:
         end_offset = planned.segments[-1].next_offset
         first_offset = self._merge.first_offset or 0
         run = CompactedRun(
-            names, end_offset, planned.bitmap, *made, first_offset, self.plan.keeps_positions
+            names,
+            end_offset,
+            planned.bitmap,
+            *made,
+            first_offset,
+            keeps_positions=True,
+            last_tombstone=planned.last_tombstone,
         )
         return Step(size, run)
 

@@ -3,7 +3,7 @@
 The cluster has removed their records, but this node has yet to apply that, so its checkpoint still
 lists them. Their files keep their lengths, but are *hollow*: they take no space, and read as zeros.
 The file `given-up` distinguishes them from damaged ones. Without it they are damage, which is never
-served either; that is how releases before 0.12.0 see them.
+served either.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from cute_logger.storage.errors import Damaged
 from cute_logger.storage.filesystem import FileSystem, replace_atomically
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import DataFolder
+from cute_logger.storage.folder.node_mark import first_disk_id
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.numbers import NUMBER_MAX, Number
@@ -39,6 +40,7 @@ class GivenUp(msgspec.Struct, frozen=True, array_like=True):
 
     cluster_id: str | None = None
     disk_id: str = ""
+    """The folder's `first_disk_id`: the segments stay hollow after a rollback."""
     index: Number = 0
     """A committed Raft index by which the cluster has removed all of these offsets."""
     ends: dict[Number, Number] = {}
@@ -77,7 +79,7 @@ def recover_given_up(
     path = f"{folder.path}/{FILE_NAME}"
     if not files.exists(path):
         return GivenUp()
-    given_up = _read(files, path, machine.cluster_id, folder.disk_id)
+    given_up = _read(files, path, machine.cluster_id, folder.first_disk_id)
     segments = dict(_covered_segments(folder, given_up, logs))
     if not segments and machine.applied_index >= given_up.index:
         files.remove(path)
@@ -94,7 +96,7 @@ def given_up_in(folder: StoppedFolder, cluster_id: str | None) -> GivenUp:
     path = f"{folder.path}/{FILE_NAME}"
     if folder.mark is None or not folder.files.exists(path):
         return GivenUp()
-    return _read(folder.files, path, cluster_id, folder.mark.disk_id)
+    return _read(folder.files, path, cluster_id, first_disk_id(folder.mark.disk_id))
 
 
 def _read(files: FileSystem, path: str, cluster_id: str | None, disk_id: str) -> GivenUp:

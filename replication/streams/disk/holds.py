@@ -190,7 +190,7 @@ class Holds:
         done.result()
         self._is_sweeping = False
 
-    def _sweep(self, bytes_max: float) -> Generator[None, None, None]:
+    def _sweep(self, bytes_max: float) -> Generator[None]:
         """Remove kept segments on the streams thread, yielding between steps.
 
         Of those that are still held, a stream's oldest go first: a copy reads them first.

@@ -1,6 +1,6 @@
 """The streams' logs on disk. Everything here blocks, and runs on the streams thread.
 
-Only `read` resolves references: its callers get the staged batches, and never a reference.
+Only the reads here resolve references: the callers of `read` get the staged batches instead.
 """
 
 from __future__ import annotations
@@ -12,7 +12,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager, suppress
 
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.segment_reference import is_reference, rebase_batch, source_of
+from cute_logger.storage.batches.segment_reference import (
+    is_numbered_reference,
+    is_reference,
+    rebase_batch,
+    source_of,
+)
 from cute_logger.storage.deleted_files import create_zeroed, restore_folder
 from cute_logger.storage.errors import DamagedBatch
 from cute_logger.storage.filesystem import FileSystem, OsFileSystem
@@ -204,6 +209,8 @@ class StreamFiles:
             log = self._logs.get(stream_id)
             if log is None:
                 continue
+            if log.log_end_offset < unwritten.first_offset:
+                log = self._begin_at(stream_id, unwritten.first_offset)
             log.keeps_trimmed = stream_id in compacting
             for number, batches in enumerate(unwritten.runs):
                 if number:
@@ -217,6 +224,12 @@ class StreamFiles:
         if not self._is_capture_queued:  # or the fsyncs follow at once
             self._files.start_writeback()
 
+    def _begin_at(self, stream_id: int, offset: int) -> Log:
+        """Open a new stream's log again, as if trims had removed the offsets below `offset`."""
+        self._logs[stream_id].close()
+        self._open(stream_id, LogState(offset, offset))
+        return self._logs[stream_id]
+
     def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch]:
         """Return whole batches from the one that holds `offset`.
 
@@ -228,6 +241,20 @@ class StreamFiles:
         if found and is_reference(found[-1]):
             return found[:-1] or self._read_referenced_batches(found[-1], offset, bytes_max)
         return found
+
+    def placed_batch(self, stream_id: int, offset: int) -> Batch | None:
+        """Return a batch with the global position of `offset`, even if that is trimmed.
+
+        Return None if the files are gone. Raises DamagedBatch, OffsetOutOfRange.
+        """
+        log = self._logs.get(stream_id)
+        found = log.read(offset, 1, below_start=True) if log is not None else []
+        if found and is_numbered_reference(found[0]):
+            staging_id, _ = source_of(found[0])
+            if staging_id not in self._logs:
+                return None
+            found = self._read_referenced_batches(found[0], offset, 1)
+        return found[0] if found else None
 
     def read_bundled(self, stream_id: int, offsets: range, bytes_max: int) -> list[Batch]:
         """Like `read`, but return the small batches at the start of `offsets` as one `Bundle`."""

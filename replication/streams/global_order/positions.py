@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.segment_reference import is_numbered_reference
 
 from ...state.stream import Stream
 
@@ -69,9 +70,16 @@ def offset_bounds(
     if position <= GlobalPosition(stream.first_index):
         return OffsetBounds(start, start, 0, stream.first_index)
     bracket = OffsetBounds(start, end, 0, last)
-    at = bisect_left(newest, position[:3], key=lambda batch: (batch.index, batch.number, stream.id))
+
+    def position_of(batch: Batch) -> tuple[int, int, int]:
+        # Numbered references begin a stream, and only their staged batches have the positions.
+        if is_numbered_reference(batch):
+            return 0, 0, 0
+        return batch.index, batch.number, stream.id
+
+    at = bisect_left(newest, position[:3], key=position_of)
     for batch in newest[at - 1] if at else None, newest[at] if at < len(newest) else None:
-        if batch is not None:
+        if batch is not None and not is_numbered_reference(batch):
             bracket = _narrow_by_batch(bracket, batch, stream.id, position)
     if bracket.low < bracket.high:
         for row in stream.segments:

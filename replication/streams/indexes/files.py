@@ -96,14 +96,14 @@ class IndexFiles:
     def sorted_runs(self, ref: IndexRef) -> SortedRuns:
         """Return an empty set of runs for a tree's build, without touching the disk.
 
-        Their folder is beside the tree's, where `clean` removes it, even in earlier releases.
+        Their folder is beside the tree's, where `clean` removes it.
         """
         return SortedRuns(f"{self._folder(ref)}.runs")
 
     def compaction_runs(self) -> SortedRuns:
         """Return an empty set of runs for a compaction pass, without touching the disk.
 
-        They contain keys, so their folder is where `clean` removes it, even in earlier releases.
+        They contain keys, so their folder is where `clean` removes it.
         """
         return SortedRuns(f"{self._root}/compaction.runs")
 
@@ -237,5 +237,5 @@ def _suffix(ref: IndexRef) -> str:
 def _list_folder(folder: str) -> list[str]:
     try:
         return sorted(os.listdir(folder))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []

@@ -27,6 +27,7 @@ from cute_logger.storage.segments.offset_index import RELATIVE_OFFSET_MAX
 from cute_logger.storage.wal.frame import FrameKind, WalFrame, decode_vote
 
 from ...errors import BadEntry
+from ...model.partitions import FIRST_SUFFIX, partitions_of
 from ...raft.members import decode_config
 from ...raft.upstream import COMMAND, MEMBERS, NOOP
 from ...state.commands import decode_commands
@@ -40,7 +41,7 @@ Row: TypeAlias = dict[str, Any]
 
 ITEMS_SHOWN = 16
 """Maximum number of items or bytes (in hexadecimal) shown; longer values are only counted."""
-_RELEASED_KINDS: dict[type, str] = {OpenTransaction: "held", GroupMetadataRows: "roster_rows"}
+_SHOWN_KINDS: dict[type, str] = {OpenTransaction: "held", GroupMetadataRows: "roster_rows"}
 """Checkpoint sections whose kind in the output differs from their class name."""
 
 
@@ -128,7 +129,7 @@ class Dump:
             except BadCheckpoint as error:
                 yield self._finding_row(Finding(path, position, str(error)))
                 continue
-            kind = _RELEASED_KINDS.get(type(decoded)) or _snake_case(type(decoded).__name__)
+            kind = _SHOWN_KINDS.get(type(decoded)) or _snake_case(type(decoded).__name__)
             fields = _struct_row(decoded)
             yield self._row(path, position, kind, size=len(section), **fields)
 
@@ -167,7 +168,7 @@ class Dump:
         try:
             sections = checkpoint.read(files, path) if files.exists(path) else []
             rows = [decode_section(section) for section in sections]
-        except (Damaged, BadCheckpoint):
+        except Damaged, BadCheckpoint:
             return {}
         return {row.id: row for row in rows if isinstance(row, StreamRow)}
 
@@ -179,11 +180,16 @@ class Dump:
             return found
         named = {row.name: number for number, row in self._rows.items()}
         by_name = {str(number): number for number in found} | named
-        for name in selection.streams:
+        wanted = [
+            stored
+            for name in selection.streams
+            for stored in partitions_of(named, name) or [name.removesuffix(FIRST_SUFFIX)]
+        ]
+        for name in wanted:
             if name not in by_name:
                 known = [*named, *(str(number) for number in found if number not in self._rows)]
                 raise UnknownName(f"unknown stream {name}; known streams: {', '.join(known)}")
-        return sorted({by_name[name] for name in selection.streams})
+        return sorted({by_name[name] for name in wanted})
 
     def _rows_of_stream(self, number: int) -> Iterator[Row]:
         folder, scan = self._folder, LogScan(self._folder.files)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import dropwhile, takewhile
+from typing import NamedTuple
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.batches.segment_reference import is_reference, resolve_batches, source_of
-from cute_logger.storage.errors import Damaged
+from cute_logger.storage.commit_order import PlacedRecord, in_commit_order, placed_records
+from cute_logger.storage.errors import Damaged, StorageError
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.node_mark import Succession
 from cute_logger.storage.inspection.findings import Finding
@@ -17,7 +19,7 @@ from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from cute_logger.storage.log.state import LogState
 from cute_logger.storage.segments.names import store_path
 
-from ...model.partitions import partitions_of
+from ...model.partitions import FIRST_SUFFIX, partitions_of
 from ...state import sections
 from ...state.batch_cache import BatchCache
 from ...state.machine import StateMachine
@@ -25,6 +27,14 @@ from ...state.stream import Stream
 from ..disk.given_up import given_up_in
 from .dump import UnknownName
 from .survey import log_after_checkpoint, replay
+
+
+class ExportedRecord(NamedTuple):
+    """A record. Only those of a stream with several partitions have a partition and an index."""
+
+    record: StoredRecord
+    partition: str | None = None
+    raft_index: int | None = None
 
 
 class Export:
@@ -49,30 +59,49 @@ class Export:
 
     def records(
         self, name: str, fence: Succession | None = None, last: Mapping[str, int] | None = None
-    ) -> Iterator[tuple[str | None, StoredRecord]]:
-        """Yield a stream's records, each with its partition if the stream has several.
+    ) -> Iterator[ExportedRecord]:
+        """Yield a stream's records in commit order.
 
         With a `fence`, yield only those that the new cluster lacks. `last` limits the scan to that
-        many offsets at the end of each partition. Blocks. Raises UnknownName, Damaged at the first
-        record that cannot be read, and other StorageErrors.
+        many offsets at the end of each partition. Blocks. Raises UnknownName and StorageError. A
+        partition ends at its first record that cannot be read, and Damaged is raised at the end.
         """
         streams = self._machine.streams
-        if name not in streams:
+        stored = name.removesuffix(FIRST_SUFFIX)
+        if stored not in streams:
             raise UnknownName(f"unknown stream {name}; known streams: {', '.join(sorted(streams))}")
-        names = partitions_of(streams, name)
-        for stream in [streams[each] for each in names]:
-            label = stream.name if len(names) > 1 else None
-            start = self._given_up.start_of(stream)
-            if last is not None:
-                start = max(start, stream.next_offset - last.get(stream.name, 0))
-            for stored in self._batches(stream.id, start):
-                start = max(start, shared_until(fence, stream, stored) if fence else 0)
-                if stored.next_offset <= start:
-                    continue
-                for batch in self._referenced_batches(stored) if is_reference(stored) else [stored]:
-                    yield from ((label, record) for record in batch.records_from(start))
+        errors: list[StorageError] = []
+
+        def readable_records(stream: Stream) -> Iterator[PlacedRecord]:
+            try:
+                yield from self._partition_records(stream, fence, last)
+            except StorageError as error:
+                errors.append(error)
+
+        names = partitions_of(streams, name) or [stored]
+        partitions = {each: readable_records(streams[each]) for each in names}
+        for partition, (index, _), record in in_commit_order(partitions):
+            if len(partitions) > 1:
+                yield ExportedRecord(record, partition, index)
+            else:
+                yield ExportedRecord(record)
+        if errors:
+            raise errors[0]
         if self._damages:
             raise Damaged(self._folder.wal_folder, 0, self._damages[0])
+
+    def _partition_records(
+        self, stream: Stream, fence: Succession | None, last: Mapping[str, int] | None
+    ) -> Iterator[PlacedRecord]:
+        start = self._given_up.start_of(stream)
+        if last is not None:
+            start = max(start, stream.next_offset - last.get(stream.name, 0))
+        for stored in self._batches(stream.id, start):
+            start = max(start, shared_until(fence, stream, stored) if fence else 0)
+            if stored.next_offset <= start:
+                continue
+            for batch in self._referenced_batches(stored) if is_reference(stored) else [stored]:
+                yield from placed_records(batch, start, batch.next_offset)
 
     def _batches(self, stream_id: int, start: int) -> Iterator[Batch]:
         """Yield a stream's batches, beginning with the segment that holds offset `start`."""

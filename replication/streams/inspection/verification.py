@@ -152,7 +152,7 @@ class Verification:
             if meta is not None:
                 yield Finding(folder.wal_folder, 0, "the write-ahead log is missing")
             return
-        scan = WalScan(folder.files, folder.wal_folder)
+        scan = WalScan(folder.files, folder.wal_folder, folder.known_log_end())
         is_whole = True
         for seen in scan.run():
             if isinstance(seen, Finding):

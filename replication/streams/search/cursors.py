@@ -77,7 +77,7 @@ def decode_cursor(text: str) -> Cursor:
             raise ValueError("invalid characters, or too long")
         packed = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
         cursor = msgspec.msgpack.decode(packed, type=Cursor)
-    except (msgspec.MsgspecError, ValueError, binascii.Error):
+    except msgspec.MsgspecError, ValueError, binascii.Error:
         raise BadSearch("cursor: invalid cursor", field="cursor") from None
     if cursor.version != _VERSION:
         raise BadSearch("cursor: unsupported cursor version", field="cursor")

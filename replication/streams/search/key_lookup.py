@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Final
 
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.leapfrog import TreeView, last_in_runs, last_in_tree
-from cute_logger.storage.indexes.value_tree import BadIndex
+from cute_logger.storage.indexes.value_tree import BadIndex, ValueIndex
 from cute_logger.storage.indexes.values import encode, text_value
 
 from ...state.stream import Stream
@@ -15,13 +16,39 @@ from .parts import index_cached_records
 from .record_loader import RecordLoader, Sized
 from .scan import SearchContext
 
+SEEKS_MAX: Final = 5_000
+"""Number of seeks that a node remembers, for all streams."""
+
 
 class Inconclusive(Exception):
     """A search is needed: the index lags or is unusable, or its hit is not a record of the key."""
 
 
+class KnownSeeks:
+    """The results of recent seeks for a key's last entry, which spare a follower its thread.
+
+    A tree's entries below `through` never change.
+    """
+
+    def __init__(self) -> None:
+        self._offsets: dict[tuple[ValueIndex, int, bytes], int] = {}
+
+    def get(self, view: TreeView, value: bytes, end: int) -> int | None:
+        return self._offsets.get((view.tree, min(end, view.through), value))
+
+    def store(self, view: TreeView, value: bytes, end: int, offset: int) -> None:
+        if len(self._offsets) >= SEEKS_MAX:
+            self._offsets.clear()
+        self._offsets[view.tree, min(end, view.through), value] = offset
+
+
 async def seek_last(
-    stream: Stream, tree: TreeContent, key: bytes, end: int, shared: SearchContext
+    stream: Stream,
+    tree: TreeContent,
+    key: bytes,
+    end: int,
+    shared: SearchContext,
+    known: KnownSeeks,
 ) -> StoredRecord | None:
     """Return the key's last record below offset `end`; None if it has none. Raises Inconclusive."""
     reader = shared.reader
@@ -33,11 +60,11 @@ async def seek_last(
     offset = last_in_runs(view, value, end)
     if offset is None and view.through <= stream.log_start_offset:
         return None
-    if offset is None:
-        offset = _seek_on_loop(view, value, end, shared)
     found = None
-    if offset is None:
-        offset, found = await _seek_on_thread(stream, view, value, end, shared)
+    if offset is None and (offset := known.get(view, value, end)) is None:
+        if (offset := _seek_on_loop(view, value, end, shared)) is None:
+            offset, found = await _seek_on_thread(stream, view, value, end, shared)
+        known.store(view, value, end, offset)
     if offset < stream.log_start_offset:
         return None
     found = found or shared.cache.get(stream.id, [offset], reader.swaps).get(offset)

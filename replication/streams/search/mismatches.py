@@ -1,7 +1,8 @@
 """The detection of values that a term misses only because of their type.
 
-A field may be the number 503 in one record and the text "503" in the next. A term matches only its
-own type, so a page reports the terms for which that made a difference to its result.
+A field may be the number 503 in one record and the text "503" in the next. A term without a type
+matches both. One that asks for the text matches only that, so a page reports it if that made a
+difference to its result.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from cute_logger.storage.indexes.values import (
     Value,
     encode,
     parse_literal,
-    text_value,
 )
 
 from .terms import SearchRequest, Terms
@@ -31,8 +31,6 @@ from .terms import SearchRequest, Terms
 _KEYWORDS: Final = {NULL: "null", FALSE: "false", TRUE: "true"}
 _TWIN_CHARS_MAX: Final = 100
 _SHOWN_VALUES_MAX: Final = 20
-_DIGIT_TEXTS: Final = SearchRequest(ge=b"-0", lt=b":", type="text")
-"""The range of the texts that begin like a number."""
 
 
 class TypeCheck(Protocol):
@@ -53,12 +51,12 @@ class TypeCheck(Protocol):
 
 
 class EqualityCheck:
-    """The check of `=` and `!=`: it finds *twins*, such as "503" for 503, or true for "true"."""
+    """The check of `=` and `!=`: it finds *twins*, such as 503 for "503", or true for "true"."""
 
-    def __init__(self, term: FieldTerm, twins: dict[Value, TermLiteral]) -> None:
+    def __init__(self, term: FieldTerm, twins: Collection[Value]) -> None:
         self.points = [encode(twin) for twin in twins]
         self._term = term
-        self._twins = twins
+        self._twins = frozenset(twins)
         self._cells = frozenset(map(to_cell, twins))
 
     def mismatches(self, cells: Sequence[Cell]) -> dict[Cell, TypeMismatch]:
@@ -66,42 +64,34 @@ class EqualityCheck:
         return dict.fromkeys(found, self._report) if found else {}
 
     def has_mismatch(self, values: Collection[Value]) -> bool:
-        return not self._twins.keys().isdisjoint(values)
+        return not self._twins.isdisjoint(values)
 
     def is_reported(self, found: Collection[TypeMismatch]) -> bool:
         return bool(found) and self._report in found
 
     @cached_property
     def _report(self) -> TypeMismatch:
-        term, twins = self._term, self._twins.values()
+        term = self._term
         verb = "did not exclude" if term.is_negated else "skipped"
-        if all(twin.is_text for twin in twins):
-            kind = "are stored as text"
-        elif any(twin.is_text for twin in twins):
-            kind = "have another type"
-        else:
-            kind = "are not stored as text"
-        instead = str(term._replace(values=(*term.values, *twins)))
+        untyped = (
+            TermLiteral(each.text, False) if _spells_scalar(each.text) else each
+            for each in term.values
+        )
+        instead = str(term._replace(values=tuple(dict.fromkeys(untyped))))
         if len(term.values) > _SHOWN_VALUES_MAX:
             subject = f"the term on {term.name}"
-            remedy = "give each value with and without quotes"
+            remedy = "give its values without quotes"
         else:
             subject = str(term)
             remedy = f"filter by {shlex.quote(instead)}"
-        detail = f"{subject} {verb} values that {kind}; for both types, {remedy}"
+        detail = f"{subject} {verb} values that are not stored as text; for both types, {remedy}"
         return TypeMismatch(str(term), detail, instead)
 
 
-def equality_check(term: FieldTerm, values: Sequence[Value]) -> EqualityCheck | None:
+def equality_check(term: FieldTerm, values: Iterable[Value]) -> EqualityCheck | None:
     """Return the check of a term on JSON, given its parsed `values`; None if it misses no twin."""
-    twins = {}
-    for (text, _), value in zip(term.values, values, strict=True):
-        if value.rank != TEXT:
-            twins[text_value(text.encode())] = TermLiteral(text, True)
-        elif _spells_scalar(text):
-            twins[parse_literal(text.encode())] = TermLiteral(text, False)
-    for value in values:
-        twins.pop(value, None)
+    scalars = {parse_literal(text.encode()) for text, _ in term.values if _spells_scalar(text)}
+    twins = scalars.difference(values)
     return EqualityCheck(term, twins) if twins else None
 
 
@@ -112,29 +102,22 @@ def index_check(index: str, values: Iterable[Value]) -> EqualityCheck | None:
 
 
 def range_check(index: str, terms: Terms) -> tuple[SearchRequest, TypeMismatch] | None:
-    """Return a search for values of the type that a range misses, and the report if it finds one.
+    """Return a search for the numbers that a range of texts misses, and the report if it finds one.
 
-    Return None unless the bounds are all numbers, or all texts that spell numbers.
+    Return None unless the bounds are all texts that spell numbers.
     """
     bounds = {operator: _literal_of(value) for operator, value in terms.bounds().items()}
-    types = {bound.is_text for bound in bounds.values()}
-    are_numbers = all(is_number(bound.text) for bound in bounds.values())
-    if not (terms.source.is_json and len(types) == 1 and are_numbers):
+    are_numeric = all(bound.is_text and is_number(bound.text) for bound in bounds.values())
+    if not (terms.source.is_json and bounds and are_numeric):
         return None
-    if types == {True}:
-        numbers = {operator: bound.text.encode() for operator, bound in bounds.items()}
-        search = SearchRequest(ge=numbers.get(">="), lt=numbers.get("<"))
-        kind = "numbers, not as text"
-    else:
-        search = _DIGIT_TEXTS
-        kind = "text"
-    plain = [Comparison(index, operator, bound.text) for operator, bound in bounds.items()]
-    instead = [str(term.converting()) for term in plain]
+    numbers = {operator: bound.text.encode() for operator, bound in bounds.items()}
+    search = SearchRequest(ge=numbers.get(">="), lt=numbers.get("<"))
+    instead = [str(Comparison(index, operator, bound.text)) for operator, bound in bounds.items()]
     detail = (
-        f"this range of the index {index} may have skipped values that are stored as {kind};"
+        f"this range of texts in the index {index} skipped values that are stored as numbers;"
         f" to compare both as numbers, filter by {shlex.join(instead)}"
     )
-    return search, TypeMismatch(" ".join(map(str, plain)), detail, " ".join(instead))
+    return search, TypeMismatch(" ".join(instead), detail, " ".join(instead))
 
 
 def _spells_scalar(text: str) -> bool:

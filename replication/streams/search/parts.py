@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.storage.batches.batch import Batch
@@ -24,8 +24,6 @@ from ...state.stream import Stream
 from ..indexes.tree_content import TreeContent
 from ..indexes.uncommitted_entries import STEP_BYTES
 from .sieve import Sieve
-
-T = TypeVar("T")
 
 MATCH_BYTES: Final = 2 << 20
 """Bytes of decoded records that a search holds at a time; a compressed batch may be large."""
@@ -81,19 +79,19 @@ class Reader(Protocol):
     def cached(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Like `batches`, but only from memory; empty if they are not cached."""
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         """Run `job` on the streams thread."""
 
-    async def run_in_turn(self, job: Callable[[], T]) -> T:
+    async def run_in_turn[T](self, job: Callable[[], T]) -> T:
         """Like `run`, for a `job` that may be long: the thread has only a few such at a time."""
 
-    async def run_cpu_bound(self, job: Callable[[], T]) -> T:
+    async def run_cpu_bound[T](self, job: Callable[[], T]) -> T:
         """Run a long `job` that touches no files, on a thread that no write waits for."""
 
     async def yield_to_writes(self) -> None:
         """Pause a long scan between two of its steps, so that it delays no write."""
 
-    async def run_together(self, job: Callable[[], T]) -> T:
+    async def run_together[T](self, job: Callable[[], T]) -> T:
         """Like `run` for a short `job`, but batched with others that arrive at the same time."""
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
@@ -129,10 +127,10 @@ class Budget(Protocol):
     def turn(self) -> AbstractAsyncContextManager[None]:
         """Wait until the page may read the batches of one step."""
 
-    async def run(self, job: Callable[[], T], weight: int) -> T:
+    async def run[T](self, job: Callable[[], T], weight: int) -> T:
         """Run a step of this `weight_of` that touches no files, once it has a slot."""
 
-    async def run_on_files(self, job: Callable[[], T]) -> T:
+    async def run_on_files[T](self, job: Callable[[], T]) -> T:
         """Run a step on the streams thread, once it has a slot."""
 
     def charge(self, cost: int) -> None:

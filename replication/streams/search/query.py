@@ -208,7 +208,7 @@ class Query:
         for item in self._items:
             verdicts = [term.accepts(known[id(term.source)]) for term in item]
             reports = [term.mismatches(known[id(term.source)]) for term in item]
-            passes_untyped = all(map(ne, verdicts, map(bool, reports)))
+            passes_untyped = all(map(ne, verdicts, map(bool, reports), strict=False))
             if passes_untyped and is_match:
                 return
             if passes_untyped != all(verdicts):

@@ -36,7 +36,7 @@ class QueryRequest:
     """Exclusive upper bound on timestamps."""
     is_descending: bool = False
     filter: Filter = NO_FILTER
-    """Further conditions. Cursors depend only on its `where`, so that older nodes can continue."""
+    """Further conditions. Cursors depend only on its `where`: programs have stored them."""
     count: CountRequest | None = None
     """The way to count the matches, if they are not to be returned."""
 

@@ -226,5 +226,5 @@ class RecordLoader:
     def _from_file(self, offset: int) -> Batch | None:
         try:
             return next(iter(self._reader.read_file(self._stream, offset)), None)
-        except (OffsetOutOfRange, DamagedBatch):
+        except OffsetOutOfRange, DamagedBatch:
             return None

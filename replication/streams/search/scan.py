@@ -15,7 +15,7 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import takewhile
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.indexes.value_tree import BadIndex
@@ -40,8 +40,6 @@ from .parts import (
 )
 from .record_loader import CHUNK, KnownMatches, RecordCache, RecordLoader
 from .reverse_reader import ReverseReader
-
-T = TypeVar("T")
 
 SCAN_BYTES: Final = 8 << 20
 """Approximate cost limit of a page of a scan: decompressed bytes, plus VALUE_COST per value."""
@@ -113,7 +111,7 @@ class Scan:
         """Each checked record's mark or `_NO_MATCH`: an array has many hits, but is parsed once."""
         self._parsed_on_loop = 0
 
-    def _may_run_on_loop(self, find: Callable[[], T]) -> T | None:
+    def _may_run_on_loop[T](self, find: Callable[[], T]) -> T | None:
         """Return the result of a short look-up in trees; None if a worker thread has to do it."""
         if self._mapped is not None:
             with suppress(BadIndex):
@@ -243,7 +241,7 @@ class Scan:
         if self.page.budget is not None and not self.page.is_sample:
             self.page.budget.hold(self.page.held_bytes + size)
 
-    async def _run(self, job: Callable[[], T], size: int, budget: Budget | None) -> T:
+    async def _run[T](self, job: Callable[[], T], size: int, budget: Budget | None) -> T:
         """Run a job that parses `size` bytes: as `budget` allows, or else without waiting."""
         sources = self.page.sources(self._wanted)
         if budget is not None:

@@ -119,7 +119,7 @@ class Sieve:
             column = cells[term.source.member]
             verdicts = term.test_cells(column)
             if opposite := inverted.get(term):
-                return map(ne, verdicts, map(opposite.__contains__, column))
+                return map(ne, verdicts, map(opposite.__contains__, column), strict=False)
             return verdicts
 
         in_item = [reduce(partial(map, and_), map(test, item)) for item in self._items]
@@ -138,7 +138,9 @@ class Sieve:
         }
         if all(report in reported for found in mistyped.values() for report in found.values()):
             return
-        differs = map(ne, self._test_members(cells, {}), self._test_members(cells, mistyped))
+        differs = map(
+            ne, self._test_members(cells, {}), self._test_members(cells, mistyped), strict=False
+        )
         positions = {number: at for at, number in compress(enumerate(numbers), differs)}
         for number in self._select_by_text(rows, [*positions]):
             at = positions[number]

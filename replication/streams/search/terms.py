@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 from xxhash import xxh3_64_digest
 
+from cute_logger.common.where import number_in_text
 from cute_logger.storage.indexes.values import (
     FALSE,
     NULL,
@@ -52,7 +53,7 @@ class SearchRequest:
 
     def digest(self) -> bytes:
         """Return the digest that distinguishes this search's cursors from those of others."""
-        type_ = () if self.type == "auto" else (self.type,)  # compatible with older nodes
+        type_ = () if self.type == "auto" else (self.type,)  # as in stored cursors
         return xxh3_64_digest(
             msgspec.msgpack.encode(
                 (self.eq, self.ge, self.lt, self.prefix, self.is_descending, *type_)
@@ -127,6 +128,28 @@ def parse_term(term: bytes, type_: TermType, source: Source) -> Value:
     if not source.is_json and value.rank != TEXT:
         raise BadSearch("type: keys and headers can only be searched as text", field="type")
     return value
+
+
+def equal_values(term: bytes, type_: TermType, source: Source) -> list[Value]:
+    """Return the values that an equality matches. Raises BadSearch.
+
+    Without a type, 4711 is both the number and the text, and likewise true, false and null.
+    """
+    value = parse_term(term, type_, source)
+    return [value, text_value(term)] if type_ == "auto" and value.rank != TEXT else [value]
+
+
+class NumericTexts(Terms):
+    """The search for the texts that spell a number within the range of other `Terms`."""
+
+    def __init__(self, numbers: Terms) -> None:
+        # The bounds cover the first characters of numbers: signs, the point and digits.
+        super().__init__(SearchRequest(ge=b"+", lt=b":", type="text"), numbers.source)
+        self._numbers = numbers
+
+    def _accept(self, value: Value) -> bool:
+        number = number_in_text(value.exact.decode("latin-1")) if value.rank == TEXT else None
+        return number is not None and self._numbers._accept(Value(NUMBER, number))
 
 
 def _check_request(asked: SearchRequest) -> None:

@@ -149,7 +149,7 @@ class TimeSkip:
             else:
                 batches = await read(offset, _PIECE_BLOCKS * BLOCK_BYTES)
                 batches = [each for each in batches if each.base_offset < gap.stop]
-        except (OffsetTrimmed, _StreamDeleted):
+        except OffsetTrimmed, _StreamDeleted:
             return []  # the caller's read finds out
         if not batches:
             return []

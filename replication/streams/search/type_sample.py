@@ -1,6 +1,6 @@
 """The check for type mismatches among the records that a page did not have to parse.
 
-Indexes and Bloom filters skip the records with a *twin*, such as "503" for 503, and remembered
+Indexes and Bloom filters skip the records with a *twin*, such as 503 for "503", and remembered
 matches are not parsed again. Some of them are checked once the page is complete, so that a report
 changes neither its plan nor its charge.
 """

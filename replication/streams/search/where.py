@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 
 from cute_logger.common.where import Comparison, Groups, WhereTerm, source_named
-from cute_logger.storage.indexes.values import text_value
 
 from ...model.partitions import base_stream_name
 from ...state.stream import Stream
@@ -14,6 +13,7 @@ from ..indexes.tree_content import value_extractor
 from .comparison import ComparisonTerm
 from .mismatches import equality_check
 from .query import Term
+from .terms import equal_values
 
 
 def sources_in(
@@ -43,7 +43,11 @@ def _parse_term(term: WhereTerm, on: str) -> Term:
     source = value_extractor(on)
     if isinstance(term, Comparison):
         return ComparisonTerm(source, term)
-    values = [(text_value if v.is_text else source.parse)(v.text.encode()) for v in term.values]
+    values = [
+        value
+        for text, is_text in term.values
+        for value in equal_values(text.encode(), "text" if is_text else "auto", source)
+    ]
     parsed = Term(source, values, is_negated=term.is_negated)
     if source.is_json:
         parsed.type_check = equality_check(term, values)

@@ -72,7 +72,9 @@ class RemovedSegments:
                 ends[stream_id] = end
             step.add(0)
             yield from step.end_if_full()
-        if not ends or not self._record(GivenUp(cluster_id, self._folder.disk_id, index, ends)):
+        if not ends or not self._record(
+            GivenUp(cluster_id, self._folder.first_disk_id, index, ends)
+        ):
             return
         yield  # the node stops serving here
         freed_bytes = 0

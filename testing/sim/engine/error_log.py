@@ -10,14 +10,15 @@ from .cluster import Cluster
 from .modes import DAMAGE
 
 PACKAGE = "cute_logger"
-MAY_LOG_ERRORS = ("cute_logger.replication.snapshots.catchup",)
+MAY_LOG_ERRORS = ("cute_logger.replication.streams.snapshots.catchup",)
 """Loggers that may always log errors: a snapshot fetched before a power loss may be torn."""
 MAY_LOG_ERRORS_ON_ROT = (
-    "cute_logger.replication.repair.scrub",
+    "cute_logger.replication.streams.repair.scrub",
     "cute_logger.replication.engine.log_writer",
     "cute_logger.replication.engine.recovery",
+    "cute_logger.replication.engine.rollbacks",
     "cute_logger.replication.raft.leading",
-    "cute_logger.replication.snapshots.source",
+    "cute_logger.replication.streams.snapshots.source",
 )
 
 

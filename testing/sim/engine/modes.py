@@ -23,7 +23,8 @@ OLD_BYTES = {
     "old_file": 4,
     "old_sector": 4,
 }
-DAMAGE = FOLDER_ROT.keys() | OLD_BYTES.keys()
+ROLLBACKS = {"snapshot": 6, "lost_file": 3, "bad_last_write": 3}
+DAMAGE = FOLDER_ROT.keys() | OLD_BYTES.keys() | ROLLBACKS.keys()
 """The kinds of fault after which a node may find its data folder damaged."""
 OTHER = {"transfer": 2, "wall_jump": 1}
 
@@ -148,7 +149,6 @@ MODES = {
         Mode("five", {**NETWORK, **PROCESS, **POWER, **OTHER}, nodes=5, fault_every_s=0.7),
         Mode(
             "versions",
-            # Clocks are right: the first feature level goes by them.
             {"other_build": 12, **NETWORK, **PROCESS, "power": 2, "transfer": 2},
             fault_every_s=0.4,
         ),
@@ -232,4 +232,15 @@ SMALL_DISKS = Mode(
     scrub_bytes_per_s=1 << 20,
     varies=False,
 )
-NAMED_MODES = MODES | {mode.name: mode for mode in (LIVENESS, SMALL_DISKS)}
+ROLLED_BACK_DISKS = Mode(
+    "rollbacks",
+    {**ROLLBACKS, "kill": 1, "reset": 1, "isolate": 1, "transfer": 2},
+    fault_every_s=0.8,
+    duration_s=12.0,
+    claimers=0,
+    workers=0,
+    durability_share=0.0,
+    has_indexes=False,
+    varies=False,
+)
+NAMED_MODES = MODES | {mode.name: mode for mode in (LIVENESS, SMALL_DISKS, ROLLED_BACK_DISKS)}

@@ -11,11 +11,9 @@ import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Literal, Self, TypeVar
+from typing import Any, Final, Literal, Self
 
 from .kernel import kernel
-
-T = TypeVar("T")
 
 STATEMENT_S: Final = 0.0002
 BUSY_S: Final = 0.005
@@ -58,6 +56,11 @@ class Connection(sqlite3.Connection):
     def commit(self) -> None:
         self.retry_while_locked(super().commit)
 
+    def __del__(self) -> None:
+        """Close without a warning: a simulated process may end without closing, like a real one."""
+        with suppress(sqlite3.ProgrammingError):  # it belongs to another thread
+            self.close()
+
     def __exit__(self, kind: type[BaseException] | None, *_: Any) -> Literal[False]:
         try:
             if kind is None:
@@ -66,7 +69,7 @@ class Connection(sqlite3.Connection):
             self.rollback()
         return False
 
-    def retry_while_locked(self, statement: Callable[[], T]) -> T:
+    def retry_while_locked[T](self, statement: Callable[[], T]) -> T:
         """Run a statement, retrying in virtual time while the database is locked.
 
         SQLite's own busy timeout would block the interpreter, so the lock's holder could never run.

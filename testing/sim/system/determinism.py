@@ -8,7 +8,6 @@ import datetime
 import gc
 import os
 import random
-import sys
 import threading
 import time
 import uuid
@@ -139,9 +138,6 @@ def _install_class_numbering(body: Any, name: str, /, *bases: Any, **options: An
     built = _build_class(body, name, *bases, **options)
     if getattr(built, "__dict__", {}).get("__hash__") is object.__hash__:
         built.__hash__ = _number_of
-    elif name == "BrokerMetadata" and sys.version_info < (3, 12):
-        # aiokafka keeps these in sets, and their rack is None, which hashes by its address.
-        built.__hash__ = lambda broker: hash(broker[0])
     return built
 
 

@@ -12,13 +12,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from random import Random
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from greenlet import getcurrent, greenlet
 
 from ..engine.world.scheduler import Scheduler, Trace
-
-T = TypeVar("T")
 
 CLOCK_READ_S: Final = 1e-6
 """Time that reading a clock takes, so that loops which poll the clock end."""
@@ -235,7 +233,7 @@ class Signal:
         """Wait until `is_met()`; return False if `timeout_s` has passed first."""
         return bool(is_met() or self.wait(is_met, timeout_s))
 
-    def wait(self, look: Callable[[], T], timeout_s: float | None) -> T:
+    def wait[T](self, look: Callable[[], T], timeout_s: float | None) -> T:
         """Wait for a change that makes `look()` true, or `timeout_s`; return its last result."""
         fiber = kernel.fiber()
         deadline = math.inf if timeout_s is None else fiber.process.now() + timeout_s

@@ -63,7 +63,7 @@ def resolve_host(host: str) -> str:
 
 
 class State:
-    """A socket's states, as plain ints: Enum members are slow to look up before Python 3.12."""
+    """A socket's states."""
 
     NEW, LISTENING, CONNECTING, OPEN, BROKEN, CLOSED = range(6)
 

@@ -47,7 +47,7 @@ async def post(ledger: Ledger) -> None:
                 try:
                     async with http.post(_records_url(ledger), data=body, headers=headers) as got:
                         response = await got.json()
-                except (ClientError, TimeoutError):
+                except ClientError, TimeoutError:
                     is_refused = False
                 else:
                     is_refused &= response.get("side_effect") == "none"

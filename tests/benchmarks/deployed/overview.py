@@ -37,8 +37,8 @@ ROWS = {
     "random times": Row("50/s at random, ms", has_p99=True),
     "many writers": Row("16 writers, ms", has_p99=True),
     "new client": Row("a new client, ms"),
-    "read": Row("**Follower read:** local, ms", has_p99=True),
-    "linearizable read": Row("linearizable, ms", has_p99=True),
+    "read": Row("**Follower read:** `local`, ms", has_p99=True),
+    "linearizable read": Row("linearizable (the default), ms", has_p99=True),
     "kill": Row("**Failover:** `kill -9`, s"),
     "freeze": Row("leader hangs, s"),
 }

@@ -66,7 +66,7 @@ class Cute(Subject):
         log = AsyncClient(self.system.servers, read_from="followers")
         await clients.enter_async_context(log)
         receipt = await log.produce(STREAM, value)
-        options = {"consistency": "linearizable"} if linearizable else {}
+        options = {"consistency": "linearizable" if linearizable else "local"}
 
         async def read() -> bytes | None:
             [record] = await log.read(STREAM, receipt.first_offset, limit=1, **options)

@@ -57,5 +57,5 @@ def test_median_ignores_a_slow_round_but_p99_includes_it() -> None:
     for result in rounds:
         result["linearizable read"]["NATS"] = []
     table = table_of({"loopback": rounds})
-    assert "linearizable, ms | 2 / 50 |  | 2 / 50 |\n" in table
+    assert "linearizable (the default), ms | 2 / 50 |  | 2 / 50 |\n" in table
     assert "hangs, s | 2 | 2 | 2 |\n" in table

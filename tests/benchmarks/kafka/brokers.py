@@ -151,7 +151,7 @@ def kafka_brokers(
     if not rows:
         raise SystemExit(f"no row begins with {only!r}")
     if not java.is_installed():
-        raise SystemExit("this benchmark needs Java 17 and Maven")
+        raise SystemExit("this benchmark needs Java 25 and Maven")
     is_published = write and not only
     if is_published:
         check_idle()

@@ -36,9 +36,13 @@ ROWS = {
     "get, 32 tasks": ("get", 32),
     "get, blocking": ("blocking get", 1),
     "get at a follower": ("follower get", 1),
+    "get at a follower, 32 tasks": ("follower get", 32),
+    "linearizable get, 32 tasks": ("default get", 32),
+    "linearizable get at a follower, 32 tasks": ("default follower get", 32),
     "load 20 events, blocking and linearizable": ("blocking load", 1),
     "append one record": ("append", 1),
     "append, 32 tasks": ("append", 32),
+    "append, 256 tasks": ("append", 256),
     "append, blocking": ("blocking append", 1),
 }
 """Each row's call, and the number of tasks that repeat it."""
@@ -142,18 +146,24 @@ async def _prepare_ours(trial: Trial, stack: AsyncExitStack) -> Subject:
     await at_follower.read("stored", limit=1, after=log.session_token)
 
     async def read(number: int) -> None:
-        [record] = await log.read("stored", receipts[number].first_offset, limit=1)
+        [record] = await log.read(
+            "stored", receipts[number].first_offset, limit=1, consistency="local"
+        )
         assert record.value == VALUES[number]
 
     async def blocking_read(number: int) -> None:
-        [record] = blocking.read("stored", receipts[number].first_offset, limit=1)
+        [record] = blocking.read(
+            "stored", receipts[number].first_offset, limit=1, consistency="local"
+        )
         assert record.value == VALUES[number]
 
-    async def get(client: AsyncClient, number: int) -> None:
-        assert (await client.get("stored", _key(number))).value == _values_of_key(number)[-1]
+    async def get(client: AsyncClient, number: int, consistency: str | None = "local") -> None:
+        record = await client.get("stored", _key(number), consistency=consistency)
+        assert record.value == _values_of_key(number)[-1]
 
     async def blocking_get(number: int) -> None:
-        assert blocking.get("stored", _key(number)).value == _values_of_key(number)[-1]
+        record = blocking.get("stored", _key(number), consistency="local")
+        assert record.value == _values_of_key(number)[-1]
 
     async def blocking_load(number: int) -> None:
         page = blocking.search_page("stored", "by-key", eq=_key(number), consistency="linearizable")
@@ -168,6 +178,8 @@ async def _prepare_ours(trial: Trial, stack: AsyncExitStack) -> Subject:
         "get": partial(get, log),
         "blocking get": blocking_get,
         "follower get": partial(get, at_follower),
+        "default get": partial(get, log, consistency=None),
+        "default follower get": partial(get, at_follower, consistency=None),
         "blocking load": blocking_load,
         "append": lambda number: log.produce("orders", VALUES[number]),
         "blocking append": blocking_append,

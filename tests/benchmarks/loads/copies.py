@@ -23,6 +23,7 @@ from cute_logger.client import AsyncClient, Record, TxAppend
 from cute_logger.testing.cluster import HOST, ProcessCluster
 from support.command import start_cute
 from support.ports import free_ports
+from support.processes import prepare_to_grow
 
 SETTINGS = (
     *("--wal-retain-bytes", "0", "--wal-segment-bytes", "1MiB"),  # a new node needs a snapshot
@@ -87,7 +88,7 @@ async def _loaded(folder: Path, count: int) -> AsyncIterator[TwoNodes]:
             await stack.enter_async_context(await _delaying(port, cluster.listening[name]))
         stack.push_async_callback(asyncio.to_thread, cluster.stop)
         cluster.start("n1")
-        await cluster.leader()
+        await prepare_to_grow(cluster)
         log = await stack.enter_async_context(AsyncClient(cluster.url("n1"), timeout=120))
         names = [f"device-{number}" for number in range(count)]
         groups = [

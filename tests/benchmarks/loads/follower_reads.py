@@ -48,7 +48,7 @@ async def _measure(
                 value = os.urandom(1000)
                 await log.produce(stream, value, create=True)
                 for _ in range(READS_PER_APPEND):
-                    (newest,) = await log.read(stream, -1, limit=1)
+                    (newest,) = await log.read(stream, -1, limit=1, consistency="local")
                     assert newest.value == value, "a read missed its own write"
 
     leader = await cluster.leader()

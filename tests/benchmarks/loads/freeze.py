@@ -21,7 +21,8 @@ from cute_logger import AsyncClient
 from cute_logger.node.platforms import maximize_file_limit
 from cute_logger.testing.cluster import ProcessCluster
 from cute_logger.testing.drill.rate import RECOVERED_SHARE, Rate
-from support.builds import RELEASE_0_9, command_of
+from support.builds import command_of
+from support.releases import BY_VERSION, NEWEST
 
 CLIENT_PROCESSES = 4
 FREEZE_S = 2.0
@@ -36,9 +37,9 @@ async def freeze(
 ) -> None:
     """Measure how soon the rate of appends is back after the leader was frozen for 2 s.
 
-    `clients` Python clients of 0.9.0 append 100 bytes at a time: first as fast as they can, which
-    gives the capacity, then at a third of that. The time counts from when the leader wakes, until
-    80 % of the earlier rate is back and holds on average for the rest of `seconds`.
+    `clients` Python clients of the newest release append 100 bytes at a time: first as fast as they
+    can, which gives the capacity, then at a third of that. The time counts from when the leader
+    wakes, until 80 % of the earlier rate is back and holds on average for the rest of `seconds`.
 
     A probe is `GET /v1/cluster`. Its cost is the idle leader's CPU time, less that without probes,
     for one caller and for 50 at once. With `--clients 0`, only that is measured.
@@ -83,7 +84,7 @@ async def _probe_ms(cluster: ProcessCluster, callers: int) -> float:
 async def _released_clients(count: int, urls: list[str]) -> AsyncIterator[list[Process]]:
     """Yield processes that together have `count` connected clients."""
     program = Path(__file__).with_name("freeze_clients.py")
-    command = [*command_of(RELEASE_0_9), sys.executable, "-P", str(program)]
+    command = [*command_of(BY_VERSION[NEWEST]), sys.executable, "-P", str(program)]
     processes = []
     try:
         for number in range(CLIENT_PROCESSES):

@@ -13,7 +13,6 @@ from benchmarks.tools.systems import CuteSystem, cute_cluster
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient, Job
 from cute_logger.client.concurrency import for_each
-from cute_logger.client.partitions import no_partition_warning
 
 
 async def partitions(
@@ -41,8 +40,7 @@ async def fill(log: AsyncClient, topic: str, count: int, per_partition: int) -> 
             await log.produce(name, [os.urandom(100) for _ in range(start, per_partition)[:500]])
 
     await log.create_stream(topic, partitions=count)
-    with no_partition_warning():  # appends to the first partition are intended
-        await for_each((await log.stream(topic)).partitions or [topic], append)
+    await for_each((await log.stream(topic)).partitions or [topic], append)
 
 
 @contextmanager
@@ -74,8 +72,7 @@ async def _idle(
     cluster: CuteSystem, log: AsyncClient, kind: str, topic: str, seconds: float
 ) -> dict[str, float]:
     async with getattr(log, kind)(topic, group=f"{kind}-{topic}", partition="all") as items:
-        with no_partition_warning():
-            await log.produce(topic, b"last")
+        await log.produce(topic, b"last")
         while True:  # the start is over once a record has arrived
             _finish(item := await anext(items))
             if getattr(item, "record", item).value == b"last":

@@ -7,24 +7,28 @@ import json
 import statistics
 import sys
 import time
-from collections.abc import Callable
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
+from pathlib import Path
 from random import Random
 
 from benchmarks.tools.processes import anonymous_mib
 from benchmarks.tools.systems import cute_cluster
 from benchmarks.tools.trial import Trial
-from cute_logger.client import AsyncClient, Record
-from cute_logger.client.partitions import no_partition_warning
+from cute_logger.client import AsyncClient, Record, TxAppend
+from cute_logger.commands.local_cluster import HOST, MAIN, NodeLayout, node_command, open_log
+from support.delaying_proxy import DelayingProxy
+from support.ports import free_ports
 
 MEMORY_MIB_MAX = 128
+ROUND_TRIP_S = 0.1
 CUTE = "-c", "from cute_logger.commands.cli import command; command()"
 CONSUMER = """
 import sys, time
 from cute_logger import Client
 with Client(sys.argv[1]) as log, log.consume(sys.argv[2], group="g", partition="all") as records:
     for count, record in enumerate(records):
-        if count < 200:
+        if count < int(sys.argv[4]):
             time.sleep(0.01)  # lets the client fill its buffers
         sys.stdout.write("\\n")
         if count % 500 == 0 or count >= int(sys.argv[3]) - 1:
@@ -67,9 +71,8 @@ async def fill(
     await log.create_stream(topic, partitions=partitions)
     names = (await log.stream(topic)).partitions or [topic]
     rounds = max(1, count // (partitions * len(batch)))
-    with no_partition_warning():
-        for name in rounds * [*names]:
-            await log.produce(name, batch, compression=codec)
+    for name in rounds * [*names]:
+        await log.produce(name, batch, compression=codec)
     return rounds * partitions * len(batch)
 
 
@@ -94,7 +97,7 @@ async def reader_memory(trial: Trial, records: int = 1_120_000, counts: str = "3
                     log, topic, partitions, [*map(make, range(size))], wanted, "zstd"
                 )
                 programs = {
-                    "consumer": ("-c", CONSUMER, server, topic, str(count)),
+                    "consumer": ("-c", CONSUMER, server, topic, str(count), "200"),
                     "cute tail": (*CUTE, "tail", topic, "--from", "0", "--server", server),
                     "cute read": (*CUTE, "read", topic, "--server", server),
                 }
@@ -139,6 +142,7 @@ async def reader_speed(trial: Trial, records: int = 320_000, samples: int = 1000
 
     The backlog has `records` JSON events in batches of 1,000, in one partition and in 32. The
     latency is the median of `samples`, from the start of an append until a tail has its record.
+    Then one of 128 partitions has half as many, and each reader is 100 ms away from its node.
     Compare builds with `--against`.
     """
     batch = [*map(event, range(1000))]
@@ -151,6 +155,67 @@ async def reader_speed(trial: Trial, records: int = 320_000, samples: int = 1000
                     row = f"{topic}, until_empty" if until_empty else topic
                     trial.note(row, await _catch_up(log, topic, partitions, count, until_empty))
         trial.note("tail", await _follow(log, samples))
+    await _one_busy_partition(trial, max(2, records // 2000) * [batch])
+
+
+async def _one_busy_partition(trial: Trial, batches: list[list[Record]]) -> None:
+    count = sum(map(len, batches))
+    async with _far_node(trial.folder / "far") as link, AsyncClient(link.url, timeout=60) as log:
+        for number in 1, 127:  # a consumer subscribes only to the first 32
+            topic = f"busy-{number}"
+            busy = f"{topic}@{number}"
+            link.round_trip_s = 0
+            await log.create_stream(topic, partitions=128)
+            for batch in batches:
+                await log.transact([TxAppend(busy, batch)])
+            link.round_trip_s = ROUND_TRIP_S
+            server = "--server", link.url
+            programs = {
+                "tail of it alone": (*CUTE, "tail", busy, "--from", "0", *server),
+                "consumer": ("-c", CONSUMER, link.url, topic, str(count), "0"),
+                "cute tail": (*CUTE, "tail", topic, "--from", "0", *server),
+                "cute read": (*CUTE, "read", topic, *server),
+            }
+            rates = {
+                f"{name}, records/s": await _lines_per_s(each, count)
+                for name, each in programs.items()
+            }
+            trial.note(f"only partition {number} of 128, at 100 ms", rates)
+
+
+@asynccontextmanager
+async def _far_node(folder: Path) -> AsyncIterator[DelayingProxy]:
+    """Run one node, and yield the link through which all clients reach it."""
+    place = NodeLayout("n1", *free_ports(2), str(folder))
+    async with DelayingProxy((HOST, place.http_port)) as link:
+        command = *node_command(MAIN, place, [place]), "--http-advertise", link.url
+        with open_log(place) as output:
+            node = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output)
+        try:
+            yield link
+        finally:
+            node.terminate()
+            await node.wait()
+
+
+async def _lines_per_s(arguments: tuple[str, ...], lines: int) -> float:
+    """Run Python until it has printed `lines`, and return their rate from the first one on."""
+    child = await asyncio.create_subprocess_exec(
+        sys.executable, *arguments, stdout=asyncio.subprocess.PIPE, limit=1 << 20
+    )
+    assert child.stdout is not None
+    try:
+        await child.stdout.readline()
+        began, left = time.perf_counter(), lines - 1
+        while left > 0:
+            if not (data := await child.stdout.read(1 << 20)):
+                raise RuntimeError(f"{arguments[2:]} ended with {left} lines missing")
+            left -= data.count(b"\n")
+        return lines / (time.perf_counter() - began)
+    finally:
+        with suppress(ProcessLookupError):
+            child.kill()
+        await child.communicate()
 
 
 async def _catch_up(

@@ -19,8 +19,9 @@ from cute_logger import AsyncClient, Record
 from cute_logger.commands.backup.location import Folder
 from cute_logger.commands.history.catalog import Catalog
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import RELEASE_0_6, command_of
+from support.builds import command_of
 from support.hourly_history import HOUR_MS, write_hourly
+from support.releases import BY_VERSION, NEWEST
 
 
 async def replay_year(
@@ -35,7 +36,7 @@ async def replay_year(
 
     With `old` 1, the commits are as from 0.6.0, and the last hour has no time limit.
     Times include the command's start. Fails if an output is wrong, if a year takes a minute or
-    400 MiB, if its last hour takes 3 s, or if release 0.6.0 cannot read the location.
+    400 MiB, if its last hour takes 3 s, or if the newest release cannot read the location.
     """
     folder = trial.folder / "history"
     async with (
@@ -60,9 +61,12 @@ async def replay_year(
                 trial.expect(digest == _digest(expected), f"{row}: the output is wrong")
                 trial.expect(mib < MEMORY_MIB_MAX, f"{row}: it took 400 MiB")
                 trial.expect(seconds < seconds_max or hours < 8760, f"{row}: it is too slow")
-        words, release = ("read", "orders", "--history", str(folder)), command_of(RELEASE_0_6)
+        words, release = (
+            ("read", "orders", "--history", str(folder)),
+            command_of(BY_VERSION[NEWEST]),
+        )
         digest, *_ = await asyncio.to_thread(run_measured, cluster, *words, prefix=release)
-        trial.expect(digest == _digest(values), "0.6.0 reads other records")
+        trial.expect(digest == _digest(values), f"{NEWEST} reads other records")
 
 
 async def _fill(

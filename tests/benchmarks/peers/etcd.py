@@ -143,7 +143,7 @@ class Target:
     def sender(self, stream: str) -> AbstractAsyncContextManager[Sender]:
         return batches(self, stream, self._case.in_flight)
 
-    async def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes], None]:
+    async def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes]]:
         key, limit = _first(stream), PAGE_RECORDS
         while count > 0:
             request = RangeRequest(
@@ -158,7 +158,7 @@ class Target:
             key = page.kvs[-1].key + b"\0"
             limit = min(PAGE_RECORDS, max(1, PAGE_BYTES // max(1, len(values[0]))))
 
-    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes]]:
         self._method("KV/Txn", "TxnResponse")
         assert self._channel is not None
         watching = self._channel.stream_stream(

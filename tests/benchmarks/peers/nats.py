@@ -157,7 +157,7 @@ class Target:
     def sender(self, stream: str) -> AbstractAsyncContextManager[Sender]:
         return batches(self, stream, self._case.in_flight)
 
-    async def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes], None]:
+    async def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes]]:
         seen = 0
         async for values in self.follow(stream):
             yield values
@@ -165,7 +165,7 @@ class Target:
             if seen >= count:
                 return
 
-    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes]]:
         """Subscribe with an ordered consumer: the server pushes, and the client checks for gaps."""
         arrived: list[bytes] = []
         is_new = asyncio.Event()

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from benchmarks.tools.processes import cpu_s_of
 from benchmarks.tools.systems import CuteSystem, System
@@ -18,8 +17,6 @@ from cute_logger.commands.bench.case import Case
 from cute_logger.commands.bench.results import Outcome
 from cute_logger.commands.bench.runner import measure
 from cute_logger.commands.bench.target import Target
-
-T = TypeVar("T")
 
 START_TIMEOUT_S = 120.0
 START_PERIOD_S = 0.1
@@ -77,7 +74,7 @@ async def started(system: System, folder: Path) -> AsyncIterator[tuple[Target, f
         await system.stop()
 
 
-async def first_success(call: Callable[[], Awaitable[T]], period_s: float = 0.02) -> T:
+async def first_success[T](call: Callable[[], Awaitable[T]], period_s: float = 0.02) -> T:
     """Start `call` every `period_s`; return the first result, and cancel the other attempts.
 
     Attempts overlap, so a request that gets no response does not add its client's timeout.

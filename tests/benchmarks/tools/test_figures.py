@@ -51,7 +51,7 @@ class MemorySystem:
         await self._may_append.wait()
         self.values.append(value)
 
-    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes]]:
         yield self.values
 
     async def close(self) -> None: ...

@@ -13,6 +13,7 @@ import confluent_kafka
 
 from cute_logger import Client
 from cute_logger.client.errors import ConditionFailed, Refused
+from support.urls import closing_refusals
 
 from .incidents import CLICKS_RETENTION_MINUTES, GROUPS, OTHER_STREAMS, REFUSING_STREAMS, Group
 
@@ -122,7 +123,7 @@ class Programs:
         url = f"http://{self._addresses[0]}/v1/streams/{stream}/records"
         body = b'{"records": [{"value": "%s"}]}' % value
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
-        with suppress(OSError):
+        with suppress(OSError), closing_refusals():
             urllib.request.urlopen(urllib.request.Request(url, body, headers), timeout=5).close()
 
     # ---- groups

@@ -9,12 +9,11 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from typing import NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 from cute_logger.common.units import KiB
 from cute_logger.testing.cluster import HOST
 
-T = TypeVar("T")
 SLOW_BYTES_PER_S = 250_000
 """The rate of a slow link: 2 Mbit/s."""
 _PIECE_BYTES = 256 * KiB
@@ -133,7 +132,7 @@ class Connection:
             self._free_at = max(self._free_at, now - late_s_max) + size / SLOW_BYTES_PER_S
         await asyncio.sleep(max(0.0, self._free_at - now))
 
-    async def _when_ready(
+    async def _when_ready[T](
         self, operation: Callable[..., T], *arguments: object, is_write: bool = False
     ) -> T:
         """Repeat an operation of the socket until it no longer has to wait for the network."""

@@ -155,7 +155,7 @@ async def _longest_pause(neighbour: Neighbour, around: Surroundings, seconds: fl
                 async with aclosing(neighbour(around)) as steps:
                     async for _ in steps:
                         times.append(time.monotonic())  # noqa: PERF401
-            except (Refused, CuteError, OSError):
+            except Refused, CuteError, OSError:
                 await asyncio.sleep(_RETRY_S)
 
     async with in_background([run()]):

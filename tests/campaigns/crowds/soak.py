@@ -119,7 +119,7 @@ class Soak:
         """Find each record of the acknowledged appends in one node's copy. Retries may add more."""
         nodes, found = self._nodes, set[tuple[bytes, bytes]]()
         with closing(await Connection.open(nodes.cluster.http[node], nodes.trust)) as end:
-            for stream in SINK, *(f"{SINK}@{n}" for n in range(1, SINK_PARTITIONS)):
+            for stream in (f"{SINK}@{n}" for n in range(SINK_PARTITIONS)):
                 async with nodes.client() as log:
                     page = await log.read_page(stream, -1, limit=1, consistency="linearizable")
                 query = f"offset=0&until={page.high_watermark}&consistency=linearizable"

@@ -38,7 +38,7 @@ def encode(route: str, append: int) -> bytes:
     """Return the request of the append with this number."""
     texts = [_tag_of(append, record) + filler for record, filler in enumerate(_fillers())]
     if route != "kafka":
-        return write_routes.encode(route, SINK, texts).data
+        return write_routes.encode(route, f"{SINK}@0", texts).data
     partitions = [  # a batch of Kafka's may have 1 MiB
         {"index": n, "records": [kafka.batch(*map(str.encode, texts[n::SINK_PARTITIONS]))]}
         for n in range(SINK_PARTITIONS)

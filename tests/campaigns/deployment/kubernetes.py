@@ -73,10 +73,7 @@ class Kubernetes(Deployment):
         project = tomllib.loads((checkout / "pyproject.toml").read_text())["project"]
         self._images[f"cute-logger:{project['version']}"] = checkout
         self.terminal.check_out(checkout)
-        page = checkout / "deploy" / self.page
-        if page.name == "kustomize.md" and not page.exists():  # before 0.13.0
-            page = page.with_name("kubernetes.md")
-        (commands,) = blocks_of(page, "Install")
+        (commands,) = blocks_of(checkout / "deploy" / self.page, "Install")
         self.run_installation(commands)
 
     def run_installation(self, commands: str) -> None:

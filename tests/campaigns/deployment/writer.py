@@ -47,7 +47,7 @@ def http_client() -> Append:
             try:
                 connection.request("POST", "/v1/streams/ledger/records", body, headers)
                 status = connection.getresponse().status
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 status = 503
             connection.close()
             if status < 300:

@@ -7,7 +7,7 @@
     disk.py         the model of the write-ahead log
     links.py        the model of the connections
     strays.py       messages that arrive twice, or terms later
-    old_build.py    the messages of 0.14.0
+    rollbacks.py    disks that go back to an earlier state
     checks/         the rules that no step may break; begin with `observer.py`
     settling.py     the end of all faults, after which every member must follow one leader
     schedule.py     a list of events as text, and its replay

@@ -21,6 +21,7 @@ from .shrinking import shrink
 TOTALS = (
     *("runs", "elections", "commits", "reads", "crash", "change", "transfer", "install"),
     *("replace_disk", "force_recovery", "fenced ticks", "settle"),
+    *("roll_back", "accused", "lose_last_file", "corrupt_last_write"),
 )
 
 

@@ -17,9 +17,10 @@ from cute_logger.replication.raft.upstream import MEMBERS
 from cute_logger.storage.folder.node_mark import Succession
 from cute_logger.storage.wal.wal import Entry
 
+from . import rollbacks
 from .checks.exemptions import Exemption
 from .checks.records import History, Violation
-from .disk import Disk
+from .disk import Disk, LogState
 from .environment import CLOCK, TIMING
 from .links import Links
 from .process import Process
@@ -43,8 +44,6 @@ class Shape(NamedTuple):
     """True if durable entries have to be loaded from the disk."""
     has_subscribers: bool = False
     """True if readers wait on every node, for which a leader sends each commit notice at once."""
-    old_builds: str = ""
-    """The nodes that send the messages of 0.14.0."""
     lost_founders: str = ""
     """The nodes that the bootstrap does not wait for. They start only after an election."""
 
@@ -74,6 +73,8 @@ class Node:
         self.disk = disk
         self.spare_disk: Disk | None = None
         """The data folder that the node had before, which can come back."""
+        self.snapshot: Disk | None = None
+        """A copy of one of its disks at an earlier moment."""
         self.now = 100.0
         self.process: Process | None = None
         self.links: Links | None = None
@@ -102,6 +103,8 @@ class Cluster:
         self.counts: Counter[str] = Counter()
         self.strays = Strays()
         self.starts = 0
+        self.rolled_back_runs: set[str] = set()
+        """The ids of the runs that began on a disk from a snapshot."""
         self.lost_founders = frozenset(shape.lost_founders)
         """The nodes that a bootstrap does not wait for, until one of them has appeared."""
         self.moment = 0
@@ -154,7 +157,7 @@ class Cluster:
                 events.append((name, "fsync", ()))
             if process.loads:
                 events.append((name, "load", ()))
-            if process.snapshot_index is not None:
+            if process.snapshot_index is not None and not node.disk.is_rolled_back:
                 events.append((name, "install", ()))
             self._add_network_events(node, events)
         return events
@@ -280,7 +283,12 @@ class Cluster:
         connection = node.links.outbound.get(peer)
         if connection is None or connection.refusal is None:
             return False
-        return node.links.read_refusal(peer, node.now)
+        node.links.read_refusal(peer, node.now)
+        if node.process.is_accused:
+            self.counts["accused"] += 1
+            self.crash(node)
+            self._renew_disk(node, rollbacks.copy_of(node.disk))
+        return None
 
     @while_running
     def report(self, node: Node) -> None:
@@ -315,7 +323,7 @@ class Cluster:
     def install(self, node: Node) -> bool | None:
         """Finish the fetch of a snapshot. The node recovers anew, but keeps its connections."""
         process = node.process
-        if process.snapshot_index is None:
+        if process.snapshot_index is None or node.disk.is_rolled_back:  # its requests are refused
             return False
         process.persist()
         process.observer.on_ended()
@@ -364,6 +372,9 @@ class Cluster:
             self.lost_founders = frozenset()
             for other in self.running():
                 other.process.core.bootstrap.exclude_lost(self.lost_founders)
+        if node.disk.is_rolled_back and not rollbacks.is_known_to_all(self, node, node.disk):
+            self.counts[Exemption.UNNOTICED_ROLLBACK] += 1
+            self._renew_disk(node, rollbacks.copy_of(node.disk))
         self._recover(node)
         node.links = Links(node.process.members, node.process)
         return None
@@ -371,22 +382,29 @@ class Cluster:
     def _recover(self, node: Node) -> None:
         self.starts += 1
         node.process = Process(node, self)
+        if node.disk.is_rolled_back:
+            self.rolled_back_runs.add(node.process.members.marks.opening.run_id)
+
+    def _new_disk_id(self, node_id: str) -> str:
+        return f"{node_id}{sum(len(history.disks) for history in self.histories)}"
 
     def _new_disk(self, node_id: str, *, joins: bool) -> Disk:
-        number = sum(len(history.disks) for history in self.histories)
-        disk = Disk(f"{node_id}{number}", joins=joins)
+        disk = Disk(self._new_disk_id(node_id), joins=joins)
         self.histories[-1].disks.append(disk)
         return disk
 
     @while_down
-    def replace_disk(self, node: Node) -> None:
+    def replace_disk(self, node: Node) -> bool | None:
         """Give the node an empty folder; after a forced recovery, one of the new cluster."""
+        if self._has_rolled_back_disk():
+            return False
         is_recovered = len(self.histories) > 1
         joins = is_recovered or not self._is_bootstrap_refused(node)
         node.spare_disk = node.disk
         node.disk = self._new_disk(node.id, joins=joins)
         if is_recovered:
             node.disk.cluster_id = self.histories[-1].cluster_id
+        return None
 
     def _is_bootstrap_refused(self, node: Node) -> bool:
         """Return whether another founder keeps an empty `node` from founding a second cluster.
@@ -405,7 +423,7 @@ class Cluster:
     @while_down
     def swap_disks(self, node: Node) -> bool | None:
         """Bring the node's previous folder back, as it was."""
-        if node.spare_disk is None:
+        if node.spare_disk is None or self._has_rolled_back_disk():
             return False
         node.disk, node.spare_disk = node.spare_disk, node.disk
         return None
@@ -418,6 +436,8 @@ class Cluster:
         """
         disks = [disk for each in self.nodes.values() for disk in (each.disk, each.spare_disk)]
         if len(self.histories) > 1 or not all(disk.cluster_id for disk in disks if disk):
+            return False
+        if self._has_rolled_back_disk() or node.disk.membership is None:
             return False
         old = node.disk
         before = old.membership.config
@@ -445,6 +465,61 @@ class Cluster:
         node.disk.fence = None
         node.disk.overruled = ("second",)
         return None
+
+    # ---- disks that go back
+
+    @while_running
+    def take_snapshot(self, node: Node) -> bool | None:
+        if node.disk.is_rolled_back:
+            return False
+        node.snapshot = rollbacks.copy_of(node.disk)
+        return None
+
+    @while_down
+    def roll_back(self, node: Node) -> bool | None:
+        """Bring the snapshot back, if all other nodes know enough to notice that."""
+        snapshot = node.snapshot
+        if not self._may_go_back(node) or snapshot is None or snapshot.id != node.disk.id:
+            return False
+        has_other_voters = snapshot.membership is not None and len(snapshot.membership.voters) > 1
+        if not has_other_voters or not rollbacks.is_known_to_all(self, node, snapshot):
+            return False
+        node.disk = rollbacks.copy_of(snapshot)
+        node.disk.is_rolled_back = True
+        self.histories[0].disks.append(node.disk)
+        self.histories[0].served.pop(snapshot.id, None)
+        return None
+
+    @while_down
+    def lose_last_file(self, node: Node) -> bool | None:
+        """Lose the log's newest file, which began at the moment of the snapshot."""
+        is_of_this_disk = node.snapshot is not None and node.snapshot.id == node.disk.id
+        return self._shorten_log(node, node.snapshot.state() if is_of_this_disk else None)
+
+    @while_down
+    def corrupt_last_write(self, node: Node) -> bool | None:
+        return self._shorten_log(node, node.disk.before_last_write)
+
+    def _shorten_log(self, node: Node, earlier: LogState | None) -> bool | None:
+        if earlier is None or not self._may_go_back(node):
+            return False
+        return self._renew_disk(node, rollbacks.with_log_of(node.disk, earlier))
+
+    def _may_go_back(self, node: Node) -> bool:
+        is_founded = len(self.histories) == 1 and node.disk.cluster_id is not None
+        return is_founded and not self._has_rolled_back_disk()
+
+    def _has_rolled_back_disk(self) -> bool:
+        """Return whether a node runs on a snapshot. No other disk may lose its marks meanwhile."""
+        return any(node.disk.is_rolled_back for node in self.nodes.values())
+
+    def _renew_disk(self, node: Node, disk: Disk) -> None:
+        """Give the node `disk`, with its data and a new id."""
+        disk.id = self._new_disk_id(node.id)
+        disk.is_rolled_back = False
+        disk.before_last_write = None
+        self.histories[0].disks.append(disk)
+        node.disk = disk
 
     # ---- clients and operators
 

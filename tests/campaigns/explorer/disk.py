@@ -46,6 +46,15 @@ class HardState(NamedTuple):
 Change = Entry | Truncation | HardState
 
 
+class LogState(NamedTuple):
+    """A log at an earlier moment. Later entries may follow `last_index` in the list."""
+
+    term: int
+    vote: str | None
+    entries: list[Entry]
+    last_index: int
+
+
 class Log:
     """A term, a vote and entries.
 
@@ -83,6 +92,9 @@ class Log:
         else:
             self.term, self.vote = change
 
+    def state(self) -> LogState:
+        return LogState(self.term, self.vote, self.entries, self.last_index)
+
     @property
     def end(self) -> tuple[int, int]:
         """The last term and index. Of two logs, the one with the greater end is more up to date."""
@@ -105,10 +117,16 @@ class Disk(Log):
         self.cluster_id: str | None = None
         self.fence: Succession | None = None
         self.overruled: tuple[str, ...] = ()
+        self.commit_marks = b""
+        self.before_last_write: LogState | None = None
+        """The log before the last complete flush, unless it has changed since."""
+        self.is_rolled_back = False
+        """True for the copy that a snapshot has brought back, which still has the original's id."""
 
     def install(self, snapshot: list[Entry]) -> None:
         """Make these entries the checkpoint. A log that lacks the last of them is dropped."""
         self.checkpoint_index = len(snapshot)
+        self.before_last_write = None
         if not self.shares(snapshot, len(snapshot)):
             self.replace_entries(list(snapshot))
             self.first_index = len(snapshot) + 1
@@ -129,6 +147,7 @@ class MemoryWal(Log):
         self.lsn = 0
         self.durable_lsn = 0
         self.durable_index = self.last_index
+        self.durable_term = self.term
         self.pending_bytes = 0
         self.buffered: list[Change] = []
         self.in_flight: list[Change] = []
@@ -167,6 +186,9 @@ class MemoryWal(Log):
     def end_flush(self) -> None:
         """Record that the changes in flight are on the disk."""
         self.durable_lsn += len(self.in_flight)
+        for change in self.in_flight:
+            if type(change) is HardState:
+                self.durable_term = change.term
         self.durable_index = max(self.durable_index, self._flush_index)
         self.in_flight = []
 

@@ -50,6 +50,8 @@ class Links:
         self.outbound: dict[str, Connection] = {}
         self.inbound: dict[str, Connection] = {}
         """The admitted connection of each peer."""
+        self.admitted: set[str] = set()
+        """The peers from which this process has admitted a `Hello`. No other gets messages."""
         self.arriving: list[Connection] = []
         """The connections to this process that may still deliver a message, oldest first."""
         self.redial_at: dict[str, float] = {}
@@ -93,6 +95,7 @@ class Links:
             target=target.id,
             level=NEWEST_LEVEL,
             may_bootstrap=members.may_bootstrap,
+            opening=members.marks.opening,
         )
         connection = Connection(self, target, hello)
         self.outbound[target.id] = connection
@@ -101,7 +104,7 @@ class Links:
 
     def emit(self, peer: str, message: Any) -> None:
         connection = self.outbound.get(peer)
-        if connection is not None and not connection.is_broken:
+        if connection is not None and not connection.is_broken and peer in self.admitted:
             connection.queue.append(message)
 
     def reconnect(self) -> None:
@@ -109,9 +112,11 @@ class Links:
             connection.is_broken = True
 
     def read_refusal(self, peer: str, now: float) -> None:
-        """Read why `peer` has refused the connection. That may fence this node."""
+        """Read why `peer` has refused the connection. That may fence or accuse this node."""
         connection = self.outbound[peer]
         succession = connection.refusal.succession
+        if connection.refusal.lost_mark is not None:
+            self.inbox.on_mark_lost(peer, connection.refusal.lost_mark)
         connection.refusal = None
         self.redial_at[peer] = now + REFUSED_REDIAL_S[0]
         if succession is not None and apply_succession(self.members, peer, succession):
@@ -162,6 +167,7 @@ class Links:
         refusal = admission_refusal(hello, self.members)
         if refusal is None and old is not None and old.queue and old.hello.disk_id != hello.disk_id:
             refusal = Refusal("another node with this id is running", is_stranger=False)
+        refusal = refusal or self.members.marks.refusal_of(hello)
         if refusal is not None:
             connection.refusal = refusal
             connection.reset()
@@ -172,4 +178,8 @@ class Links:
         if hello.node not in self.peers:
             self.peers.append(hello.node)
         self.redial_at.pop(hello.node, None)
+        has_missed_messages = hello.node in self.outbound and hello.node not in self.admitted
+        self.admitted.add(hello.node)
         self.inbox.on_introduced(hello.node, hello)
+        if has_missed_messages:
+            self.inbox.on_connected(hello.node)

@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING
 
 from cute_logger.replication.engine.log_writer import LOAD_BYTES
 from cute_logger.replication.engine.reports import LEADERLESS_S
+from cute_logger.replication.raft.commit_marks import CommitMarks
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.gate import Gate
 from cute_logger.replication.raft.journal import RaftJournal
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
+    CommitMark,
     Hello,
     Message,
     ReadIndexReply,
@@ -29,7 +31,6 @@ from .checks.observer import Observer
 from .checks.records import Packet
 from .disk import Change, MemoryWal
 from .environment import TIMING
-from .old_build import OldBuild
 
 if TYPE_CHECKING:
     from .cluster import Cluster, Node
@@ -53,10 +54,11 @@ class Process:
         self.id = node.id
         self.disk = node.disk
         self.history = cluster.history_of(node.disk)
-        self.old_build = OldBuild() if node.id in shape.old_builds else None
         self.applied_index = self.disk.checkpoint_index
         self.is_apply_paused = False
         self.needs_tick = True
+        self.is_accused = False
+        """True once a peer has shown that this disk was rolled back."""
         self.snapshot_index: int | None = None
         """The Raft index of the snapshot that is being fetched."""
         self.loads: dict[int, tuple[list[Entry], int]] = {}
@@ -87,6 +89,8 @@ class Process:
         members.cluster_id = disk.cluster_id
         members.fenced_by = disk.fence
         members.overruled = disk.overruled
+        members.marks = CommitMarks.decode(disk.commit_marks)
+        members.marks.begin_run(self.wal, disk.cluster_id, disk.id, f"run {self._cluster.starts}")
         return members
 
     # ---- the engine
@@ -139,11 +143,14 @@ class Process:
     def persist(self, count: int | None = None) -> None:
         """Write the first `count` changes of the running flush to the disk; by default all."""
         for change in self.wal.in_flight[:count]:
+            self.disk.before_last_write = None
             self.observer.before_persist(change)
             self.disk.apply(change)
 
     def end_flush(self) -> None:
+        before = self.disk.state()
         self.persist()
+        self.disk.before_last_write = before
         self.wal.end_flush()
         self.disk.fence = self.members.fenced_by
         self.core.on_durable()
@@ -152,11 +159,19 @@ class Process:
             self.needs_tick = True
 
     def send_reports(self) -> None:
-        """Send the peers this node's member list, by which they admit nodes that they lack."""
+        """Send this node's commit mark, and the member list by which peers admit other nodes."""
+        self.core.advance_commit_mark()
+        self._store_marks()
         if self.members.is_known:
             ids = tuple(member.id for member in self.members.newest.members)
+            report = Report(
+                0, members=(self.members.index, ids), commit_mark=self.members.marks.own
+            )
             for peer in self.node.links.outbound:
-                self.send(peer, Report(0, members=(self.members.index, ids)))
+                self.send(peer, report)
+
+    def _store_marks(self) -> None:
+        self.disk.commit_marks = self.members.marks.encode(self.members.cluster_id)
 
     def update_leaderless(self) -> None:
         self.members.is_leaderless = self.core.silence_s() > LEADERLESS_S
@@ -165,16 +180,12 @@ class Process:
 
     def send(self, peer: str, message: Message) -> None:
         packet = self.observer.on_send(peer, message)
-        if self.old_build is not None:
-            packet.message = self.old_build.outgoing(peer, message)
         target = self._cluster.nodes[peer].disk
         if target in self.history.disks:
             self._cluster.strays.record(self.disk, target, packet)
         self.node.links.emit(peer, packet)
 
     def receive(self, peer: str, packet: Packet) -> None:
-        if self.old_build is not None:
-            packet.message = self.old_build.incoming(peer, packet.message, self.wal.term)
         self.observer.before_receive(packet)
         if self._handle(peer, packet.message):
             self.needs_tick = True
@@ -189,6 +200,8 @@ class Process:
             self.barrier.on_reply(message)
         elif kind is Report:
             self.members.record_peer_config(peer, *message.members)
+            self.members.record_mark(self.observer.hellos[peer], message.commit_mark)
+            self._store_marks()
         else:
             return self.core.receive(peer, message)
         return True
@@ -207,6 +220,11 @@ class Process:
         self.observer.on_disconnected(peer)
         self.core.on_disconnected(peer)
         self.needs_tick = True
+
+    def on_mark_lost(self, peer: str, mark: CommitMark) -> None:
+        if (reason := self.members.marks.describe_rollback(peer, mark)) is not None:
+            self.observer.marks.on_accused(reason)
+            self.is_accused = True
 
     # ---- the state machine, whose whole state is `applied_index`
 

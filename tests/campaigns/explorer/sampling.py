@@ -43,7 +43,8 @@ OPTIONAL_ACTIONS = {
     "checkpoint": 0.8,
     "strain_disk": 0.3,
     "change_disk": 0.25,
-    "report": 0.1,
+    "report": 0.3,
+    "go_back": 0.3,
     "narrow_link": 0.1,
     "recover": 0.25,
 }
@@ -70,9 +71,6 @@ def draw_shape(rng: Random) -> Shape:
     nodes, founders = rng.choice(SIZES)
     shape = Shape(nodes, founders, rng.choice(ENTRY_BYTES), is_cold=rng.random() < 0.25)
     shape = shape._replace(has_subscribers=rng.random() < 0.4)
-    if rng.random() < 0.2:
-        old_builds = "".join(name for name in shape.node_ids if rng.random() < 0.5)
-        shape = shape._replace(old_builds=old_builds)
     if founders >= 3 and rng.random() < 0.1:
         shape = shape._replace(lost_founders=shape.founder_ids[-1])
     return shape
@@ -397,6 +395,23 @@ class Sampler:
         self.crash(node)
         is_swap = node.spare_disk is not None and self._rng.random() < 0.6
         self._do(node, "swap_disks" if is_swap else "replace_disk")
+
+    def go_back(self, node: Node) -> None:
+        """Take a snapshot of the node's disk, or let the disk lose its newest contents."""
+        kind = self._rng.choice(("roll_back", "roll_back", "lose_last_file", "corrupt_last_write"))
+        has_snapshot = node.snapshot is not None and node.snapshot.id == node.disk.id
+        if kind != "corrupt_last_write" and not has_snapshot:
+            self._do(node, "take_snapshot")
+            self.propose(node)
+            if self._rng.random() < 0.3:
+                return
+            self._do(node, "quiesce")
+        if kind == "roll_back":  # the peers have to hear of a later commit
+            self._do(self._leader_or(node), "timer", "own")
+            for name in ("quiesce", "report", "quiesce"):
+                self._do(node, name)
+        self.crash(node)
+        self._do(node, kind)
 
     # ---- actions: operators
 

@@ -43,7 +43,7 @@ class _Shrinker:
                 self._attempt(Schedule(shape, [*before, quiet, *after]))
 
     def simplify(self) -> None:
-        for name in ("entry_bytes", "is_cold", "has_subscribers", "old_builds", "lost_founders"):
+        for name in ("entry_bytes", "is_cold", "has_subscribers", "lost_founders"):
             plain = self.best.shape._replace(**{name: Shape._field_defaults[name]})
             if plain != self.best.shape:
                 self._attempt(Schedule(plain, self.best.events))

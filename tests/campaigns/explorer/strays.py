@@ -37,7 +37,7 @@ class Strays:
     def find(self, source: Disk, target: Process, kind: str, age: int) -> Packet | None:
         """Return a message that may arrive now: the newest of its kind but `age`, or the first."""
         packets = self._sent[source, target.disk].get(kind)
-        if not packets:
+        if not packets or source.is_rolled_back:  # no connection of such a disk was admitted
             return None
         packet = packets[max(0, len(packets) - 1 - age)]
         connection = target.node.links.inbound.get(packet.sender)

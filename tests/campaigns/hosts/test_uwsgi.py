@@ -1,4 +1,4 @@
-"""The manual's rows on uWSGI, with the program in the variable UWSGI, or else with Debian's."""
+"""The manual's rows on uWSGI, with the program in the variable UWSGI, or else this Python's."""
 
 from __future__ import annotations
 
@@ -9,23 +9,18 @@ import signal
 import socket
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 from support.extent import beyond_sample
-from support.programs import why_missing
 from support.waiting import DEADLINE_S, until_blocking
 
-UWSGI = shutil.which(os.environ.get("UWSGI") or f"uwsgi_python3{sys.version_info.minor}")
+UWSGI = shutil.which(os.environ.get("UWSGI") or Path(sys.executable).with_name("uwsgi"))
 RECOMMENDED = "--enable-threads --lazy-apps"
 FORK_HOOKS = "--enable-threads --py-call-uwsgi-fork-hooks"
 
-pytestmark = [
-    pytest.mark.interpreter,
-    pytest.mark.skipif(
-        UWSGI is None, reason=why_missing("uwsgi_python3") or "uWSGI has no plugin for this Python"
-    ),
-]
+pytestmark = pytest.mark.skipif(UWSGI is None, reason="uWSGI is missing: pip install uwsgi")
 
 
 def serve(host, options: str) -> None:

@@ -43,7 +43,7 @@ CHANGES = (
 pytestmark = [
     pytest.mark.beyond_sample,
     pytest.mark.skipif(
-        not (java.is_installed() and programs()), reason="needs Java 17, Maven and PostgreSQL"
+        not (java.is_installed() and programs()), reason="needs Java 25, Maven and PostgreSQL"
     ),
 ]
 

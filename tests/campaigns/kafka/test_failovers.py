@@ -21,7 +21,6 @@ import pytest
 
 from benchmarks.tools.report import table
 from cute_logger.client import AsyncClient, OutcomeUnknown
-from cute_logger.replication.model.partitions import partition_name
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import RELEASE_0_10, command_of
 from support.ports import free_ports
@@ -114,12 +113,12 @@ class Producer:
         """Raise Violation unless each partition has gained exactly the committed records."""
         stored = {}
         for number in range(PARTITIONS):
-            stream = partition_name(self.name, number)
+            stream = f"{self.name}@{number}"
             records = log.read_iter(stream, self._offset, consistency="linearizable")
             stored[stream] = [record.value.decode() async for record in records]
         expected = []
         for values, is_committed in self._unchecked:
-            if is_committed or values[0] in stored[self.name]:
+            if is_committed or values[0] in stored[f"{self.name}@0"]:
                 expected += values
         if wrong := {stream: values for stream, values in stored.items() if values != expected}:
             raise Violation(f"expected {expected} at offset {self._offset}, got {wrong}")

@@ -39,7 +39,7 @@ class Gateway:
 
 
 async def check_rare_responses(program: Sequence[str], folder: Path) -> None:
-    """The consumer survives a retry that spans a rewind, and warns once of further partitions."""
+    """The consumer survives a retry that spans a rewind, and stops at a topic's name."""
     async with (
         ProcessCluster.running(folder, count=1) as nodes,
         AsyncClient(nodes.urls, timeout=DEADLINE_S) as log,
@@ -56,21 +56,29 @@ async def check_rare_responses(program: Sequence[str], folder: Path) -> None:
 
         errors = folder / "consume.err"
         async with RawTestServer(gateway.serve) as server:
-            consumer = _start_consumer(program, str(server.make_url("")), errors)
+            consumer = _start_consumer(program, str(server.make_url("")), "orders@0", errors)
             try:
                 await until(lambda: has_invoices(1), "the first invoice")
-                lease_path = "/v1/groups/billing/streams/orders/lease"
+                lease_path = "/v1/groups/billing/streams/orders@0/lease"
                 await node.delete(lease_path, json={"lease": gateway.lease}, raise_for_status=True)
-                await log.commit_offset("billing", "orders", 0)
+                await log.commit_offset("billing", "orders@0", 0)
                 gateway.is_repaired = True
                 await until(lambda: has_invoices(2), "the invoice after the rewind")
             finally:
                 consumer.kill()
                 consumer.wait()
-        assert errors.read_text().count("orders@1") == 1
+        consumer = _start_consumer(program, nodes.urls[0], "orders", errors)
+        try:
+            await until(lambda: consumer.poll() is not None, "the refusal")
+        finally:
+            consumer.kill()
+        assert consumer.wait() == 1
+        assert "partition_required" in errors.read_text()
 
 
-def _start_consumer(program: Sequence[str], url: str, errors: Path) -> subprocess.Popen[bytes]:
-    command = [*program, "consume", "billing", "orders", "invoices"]
+def _start_consumer(
+    program: Sequence[str], url: str, source: str, errors: Path
+) -> subprocess.Popen[bytes]:
+    command = [*program, "consume", "billing", source, "invoices"]
     with errors.open("w") as output:
         return subprocess.Popen(command, env=os.environ | {"CUTE_SERVER": url}, stderr=output)

@@ -17,7 +17,7 @@ import aiohttp
 
 from benchmarks.figures import with_blocks
 from cute_logger.testing.cluster import ProcessCluster
-from support.processes import PATIENT
+from support.processes import PATIENT, prepare_to_grow
 
 from .filling import FILLS
 from .results import Result, table
@@ -34,6 +34,8 @@ async def run(
         cluster.initial_members = ["n1"]
     cluster.start(*cluster.initial_members)
     try:
+        if fills_alone:
+            await prepare_to_grow(cluster)
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=READY_S)) as http:
             return await Run(cluster, http, settings, limit, fraction).run()
     finally:

@@ -20,7 +20,6 @@ import aiohttp
 
 from cute_logger.node.http.body_counts import PARTS_MAX
 from cute_logger.replication.model.limits import LIMITS
-from cute_logger.replication.model.partitions import partition_name
 from cute_logger.testing.cluster import ProcessCluster
 
 from .calls import Append, NodeCalls, packed
@@ -42,15 +41,13 @@ async def fill(leader: NodeCalls, names: list[str], partitions: int) -> None:
     )
     batch = packed(count=RECORDS)
     await leader.append(
-        Append(partition_name(name, number), batch)
-        for name in names
-        for number in range(partitions)
+        Append(f"{name}@{number}", batch) for name in names for number in range(partitions)
     )
     groups = min(LIMITS["positions_in_all"].most // len(names), LIMITS["positions"].most)
     commits = (
         {
             "group": f"group-{number}",
-            "stream": name,
+            "stream": f"{name}@0",
             "offset": RECORDS if partitions > 1 else number % RECORDS,
         }
         for name in names

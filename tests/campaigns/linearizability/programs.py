@@ -37,8 +37,11 @@ WRITES: Final = {
     "drop_index": 3,
 }
 READS: Final = {"read_page": 12, "stream": 5, "committed_offset": 8, "indexes": 5}
-OPERATIONS: Final = WRITES | READS
+CONCURRENT_READS: Final = {"get": 3, "read": 3}
+OPERATIONS: Final = WRITES | READS | CONCURRENT_READS
 """The weight of each operation. Its name is that of the client's method."""
+CONCURRENT_MAX: Final = 5
+"""Most reads that an `AsyncClient` starts in one iteration of the event loop."""
 TIMEOUT_S: Final = 20.0
 SHORT_TIMEOUT_S: Final = 0.5
 """The timeout of a tenth of the calls, so that faults leave some outcomes unknown."""
@@ -48,7 +51,10 @@ INDEX: Final = "lookup"
 
 
 class Program:
-    """Makes one call at a time. Each stream has one group, of the same name, and one index."""
+    """Makes one call at a time, or several small reads at once. No read names a consistency.
+
+    Each stream has one group, of the same name, and one index.
+    """
 
     def __init__(self, number: int, client: AsyncClient | Client, proxy: Proxy, seed: int) -> None:
         self.proxy = proxy
@@ -66,9 +72,22 @@ class Program:
             [operation] = self._random.choices([*OPERATIONS], [*OPERATIONS.values()])
             if calls and calls[-1].outcome == "unknown_stream" and self._chance(0.6):
                 operation = "create_stream"
-            arguments = self._choose_arguments(operation, calls)
-            timeout_s = SHORT_TIMEOUT_S if self._chance(0.1) else TIMEOUT_S
-            calls.append(await self.call(stream, operation, arguments, timeout_s))
+            if operation in CONCURRENT_READS and isinstance(self._client, AsyncClient):
+                await self._read_concurrently(histories)
+            else:
+                await self._call_at_random(stream, operation, calls)
+
+    async def _read_concurrently(self, histories: Mapping[str, History]) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(self._random.randint(2, CONCURRENT_MAX)):
+                stream = self._random.choice([*histories])
+                operation = self._random.choice([*CONCURRENT_READS])
+                tasks.create_task(self._call_at_random(stream, operation, histories[stream].calls))
+
+    async def _call_at_random(self, stream: str, operation: str, calls: list[Call]) -> None:
+        arguments = self._choose_arguments(operation, calls)
+        timeout_s = SHORT_TIMEOUT_S if self._chance(0.1) else TIMEOUT_S
+        calls.append(await self.call(stream, operation, arguments, timeout_s))
 
     async def call(
         self, stream: str, operation: str, arguments: dict[str, Any], timeout_s: float
@@ -114,6 +133,11 @@ class Program:
                 return {"on": f"header:{random.choice('abcd')}", "replace": self._chance(0.4)}
             case "read_page" if self._chance(0.3):
                 return {"offset": offset}
+            case "read":
+                return {"offset": offset, "limit": random.randint(1, 8)}
+            case "get":
+                keys = [key for call in earlier for key in call.arguments.get("keys", ())]
+                return {"key": random.choice(keys[-3:] or ["none"])}
         return {}
 
     def _chance(self, probability: float) -> bool:
@@ -163,7 +187,7 @@ class _Operations:
         await self._call("drop_index", INDEX)
 
     async def read_page(self, offset: int | None = None) -> dict[str, Any]:
-        page = await self._call("read_page", offset, consistency="linearizable")
+        page = await self._call("read_page", offset)
         return {
             "stream_id": page.stream_id,
             "log_start": page.log_start_offset,
@@ -171,21 +195,23 @@ class _Operations:
             "keys": [record.key.decode() for record in page.records],
         }
 
+    async def read(self, offset: int, limit: int) -> dict[str, Any]:
+        records = await self._call("read", offset, limit=limit)
+        return {"keys": [record.key.decode() for record in records]}
+
+    async def get(self, key: str) -> dict[str, Any]:
+        return {"found_at": (await self._call("get", key)).offset}
+
     async def stream(self) -> dict[str, Any]:
-        return _describe(await self._call("stream", after=await self._read_index()))
+        return _describe(await self._call("stream"))
 
     async def committed_offset(self) -> dict[str, Any]:
-        offset = await self._call("committed_offset", self._name, consistency="linearizable")
+        offset = await self._call("committed_offset", self._name)
         return {"committed": -1 if offset is None else offset}
 
     async def indexes(self) -> dict[str, Any]:
-        indexes = await self._call("indexes", after=await self._read_index())
+        indexes = await self._call("indexes")
         return {"index_on": " ".join(index.on for index in indexes)}
-
-    async def _read_index(self) -> int:
-        """Return the `after` that makes a description linearizable."""
-        page = await self._call("read_page", limit=1, consistency="linearizable")
-        return page.index
 
     async def _call(self, method: str, *arguments: Any, **options: Any) -> Any:
         bound = getattr(self._client, method)

@@ -129,7 +129,7 @@ class Proxy:
         async def relay(request: bytes) -> None:
             try:
                 await self._relay_write(partial(deliver, request), client, b"")
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 client.close()
 
         with closing(to_node):

@@ -3,7 +3,7 @@
 Each must end with exact data. Its link may carry 1.5 times the values, in both directions together
 and with all headers, besides one page that an iterator gives up at its timeout.
 
-A second part, `table`, compares this client with those of earlier releases behind proxies.
+A second part, `table`, compares this client with that of the previous release behind proxies.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Literal
 
 from cute_logger import AsyncClient, Record
 from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
+from cute_logger.replication.levels import OLDEST_RELEASE
 from cute_logger.testing.cluster import ProcessCluster
 from support.netns import Network
 from support.processes import PATIENT
@@ -244,7 +245,7 @@ def main() -> None:
     transfers.add_argument("--follower", action="store_true", help="reach no node but one follower")
     transfers.add_argument("--parallel", type=int, default=9, help="cases that run at once")
     table = parser.add_argument_group("table")
-    releases = versions(since="0.12.0")
+    releases = versions(since=OLDEST_RELEASE)
     table.add_argument(
         "--releases",
         nargs="*",

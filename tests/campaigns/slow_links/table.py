@@ -1,4 +1,4 @@
-"""Compares this client with earlier releases' on transfers that are slow, or that a proxy loses.
+"""Compares this client with the previous release's on slow transfers, and those that a proxy loses.
 
 Each cell has a namespace, a route and a stream of its own, and the client's real time limits.
 """
@@ -92,7 +92,7 @@ class Table:
         """Run a row's cells, print its line of the report, and return whether it passed."""
         result, *releases = await asyncio.gather(*map(self._run, [own, *others]))
         why = why_row_fails(own.row, result, releases)
-        note = f"accepted: {own.row.accepted}" if own.row.accepted else ""
+        note = "may fail" if own.row.may_fail else ""
         print_line(
             own.row.name, [*map(str, [result, *releases])], f"FAILED: {why}" if why else note
         )

@@ -30,21 +30,19 @@ class Row:
     has_nginx: bool = False
     losses: tuple[Loss, ...] = ()
     nodes: Literal[1, 3] = 1
-    accepted: Literal["slower", "fails"] | None = None
-    """The way in which this client may do worse than a release."""
+    may_fail: bool = False
 
 
 ONE_DROP: tuple[Loss, ...] = ("drop",)
 TWO_DROPS: tuple[Loss, ...] = ("drop", "drop")
 ROWS = [
-    # The known cures for these three fail slow uploads through a tunnel.
+    # These three resend late. The known cures fail slow uploads through a tunnel.
     Row(
         "2 MB, nginx, one drop, timeout=120",
         size=2_000_000,
         timeout_s=120,
         has_nginx=True,
         losses=ONE_DROP,
-        accepted="slower",
     ),
     Row(
         "2 MB, nginx, one drop, timeout=120, second call",
@@ -53,13 +51,12 @@ ROWS = [
         timeout_s=120,
         has_nginx=True,
         losses=ONE_DROP,
-        accepted="slower",
     ),
     Row(
         "a drop after 9 s of progress, timeout=12",
         timeout_s=12,
         losses=("late drop",),
-        accepted="fails",
+        may_fail=True,
     ),
     # The copy that cures two drops leaves this upload too little of the link.
     Row(
@@ -70,7 +67,7 @@ ROWS = [
         has_tunnel=True,
         has_nginx=True,
         losses=("cut",),
-        accepted="fails",
+        may_fail=True,
     ),
     # Uploads that are lost.
     Row("import, nginx, two drops", "import", timeout_s=70, has_nginx=True, losses=TWO_DROPS),
@@ -144,9 +141,9 @@ def why_row_fails(row: Row, own: Result, releases: Collection[Result]) -> str | 
     if own.fault is not None:
         return own.fault
     if own.outcome != "ok":
-        return None if row.accepted == "fails" else "the call failed"
+        return None if row.may_fail else "the call failed"
     times = [result.seconds for result in releases if result.outcome == "ok"]
-    if not times or row.accepted == "slower":
+    if not times:
         return None
     limit_s = TIME_FACTOR * min(times) + SLACK_S
     return f"expected at most {limit_s:.0f} s" if own.seconds > limit_s else None

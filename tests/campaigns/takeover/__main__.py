@@ -125,7 +125,7 @@ def main() -> int:
     if not planned:
         sys.exit("no case matches the options")
     if absent := sorted({each.owner for each in planned if not OWNERS[each.owner].is_installed}):
-        sys.exit(f"Java 17 with Maven, or Go, is missing for {', '.join(absent)}; see --only")
+        sys.exit(f"Java 25 with Maven, or Go, is missing for {', '.join(absent)}; see --only")
     if not options.case:
         print(f"seed {options.seed}: {len(planned)} cases cover all pairs", flush=True)
     logging.disable(logging.ERROR)  # the campaign's own client reports each failover

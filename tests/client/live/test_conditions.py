@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import deque
 
 import pytest
 
@@ -40,8 +41,18 @@ async def test_no_match_condition_holds_while_the_index_finds_nothing_new(node) 
             await log.produce("orders", '{"user": "bob"}', if_offset=0, only_if=bob)
 
 
+async def test_conditions_may_be_any_sequence(node) -> None:
+    async with AsyncClient([node.config.http_url]) as log:
+        await log.produce("orders", "a", key="c7", create=True)
+        conditions = deque([Unchanged("c6", -1), Unchanged("c7", -1)])
+        with pytest.raises(ConditionFailed):
+            await log.produce("orders", "b", only_if=conditions)
+        with pytest.raises(ConditionFailed):
+            await log.transact([TxAppend("orders", "b", only_if=conditions)])
+
+
 @pytest.mark.parametrize("user", ["4711", "true", "null", " 1.5", 4711, True, "ann", '"ann"'])
-async def test_condition_distinguishes_text_from_numbers(node, user: str | int) -> None:
+async def test_condition_admits_each_value_once(node, user: str | int) -> None:
     """Each value can be appended only once, even text that looks like another JSON type."""
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("users")
@@ -50,6 +61,8 @@ async def test_condition_distinguishes_text_from_numbers(node, user: str | int) 
         others = ["4711", "true", "null", " 1.5", 4711, True, None, "ann"]
         taken = "ann" if user == '"ann"' else user  # a text in quotes is what they hold
         others.remove(next(each for each in others if each is taken or each == taken))
+        if not isinstance(taken, str):
+            others.remove(json.dumps(taken))  # it conflicts with its text too
         await log.produce("users", [json.dumps({"name": other}) for other in others])
         record = Record(json.dumps({"name": taken}).encode(), key=str(taken).encode())
         nobody = NoMatch("by-name", user, -1)

@@ -308,21 +308,21 @@ async def test_no_record_is_delivered_after_the_lease_of_a_later_partition_expir
     monkeypatch.setattr(topic_lease, "TTL_MS", 500)  # not that of the first partition
     await log.create_stream("payments", partitions=2)
     await log.produce("payments@1", ["a", "b"])
-    lease, may_renew = log.lease, asyncio.Event()
+    request_lease, may_renew = log._request_lease, asyncio.Event()
 
-    async def delay_renewal(group: str, stream: str, **options: Any) -> Lease:
-        if stream == "payments@1":
+    async def delay_renewal(group: str, stream: str, member: str, *args: Any, **options: Any):
+        if stream == "payments@1" and member != "another":
             await may_renew.wait()
-        return await lease(group, stream, **options)
+        return await request_lease(group, stream, member, *args, **options)
 
     async def take_over() -> Lease | None:
         with suppress(LeaseLost):
-            return await lease("billing", "payments@1", member="another")
+            return await log.lease("billing", "payments@1", member="another")
 
     async def outlive() -> None:
         async with log.consume("payments", group="billing") as payments:
             assert await taken(payments, 1) == [b"a"]
-            monkeypatch.setattr(log, "lease", delay_renewal)
+            monkeypatch.setattr(log, "_request_lease", delay_renewal)
             await until(take_over)
             delivered.extend(await payments.batch(1, timeout=0.05))
             may_renew.set()
@@ -368,7 +368,9 @@ async def test_a_renewal_is_tried_twice_before_the_lease_ends(
     class Silent:
         """A cluster that renews a lease once, and then stops responding."""
 
-        async def lease(self, *_: str, hold_ms: int, timeout: float, **__: object) -> Lease:
+        async def _request_lease(
+            self, *_: object, hold_ms: int, timeout: float, **__: object
+        ) -> Lease:
             nonlocal now
             if not now:
                 now += hold_ms / 1000

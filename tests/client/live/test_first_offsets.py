@@ -18,7 +18,7 @@ from support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
-NAMES = ["orders", "orders@1", "orders@2"]
+NAMES = ["orders@0", "orders@1", "orders@2"]
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ async def log(node, monkeypatch) -> AsyncIterator[AsyncClient]:
 
 
 async def drain(log: AsyncClient, **options: Any) -> list[tuple[str, int]]:
-    consumer = log.consume("orders", group="g", partition="all", until_empty=True, **options)
+    consumer = log.consume("orders", group="g", until_empty=True, **options)
     async with consumer as records:
         return [(record.stream, record.offset) async for record in records]
 
@@ -45,7 +45,7 @@ async def offsets(log: AsyncClient) -> list[int | None]:
 
 @pytest.mark.parametrize("name", NAMES)
 async def test_starts_precede_the_first_record_so_that_a_later_trim_is_a_gap(log, name) -> None:
-    async with log.consume("orders", group="g", partition="all") as records:
+    async with log.consume("orders", group="g") as records:
         await anext(records)
         assert await offsets(log) == [0, 2, 3]
     await log.trim(name, (await log.produce(name, b"x")).last_offset + 1)
@@ -60,7 +60,7 @@ async def test_strict_client_commits_no_start_above_zero_and_fails_again(node, l
             with pytest.raises(Gap) as raised:
                 await drain(strict)
         assert (raised.value.facts["stream"], raised.value.end) == ("orders@2", 3)
-        assert await offsets(log) == [0, 2, None]
+        assert await offsets(log) == [None, 2, None]
 
 
 async def test_latest_reports_nothing(node, log) -> None:
@@ -119,7 +119,7 @@ async def test_only_a_standby_retries_between_the_leases(
 
     releases: list[asyncio.Task[None]] = []
     if has_seen_holder:
-        lease = await log.lease("g", "orders", ttl_ms=3_600_000)
+        lease = await log.lease("g", "orders@0", ttl_ms=3_600_000)
     monkeypatch.setattr(Standby, "note_holder", note_and_release)
     monkeypatch.setattr(Topic, "refresh", fail_once)
     if has_seen_holder and failure is NoLeader:

@@ -128,10 +128,17 @@ async def test_tails_resume_after_a_timeout(log: AsyncClient) -> None:
 
 async def test_tail_that_is_behind_joins_waiting_pages(node, log: AsyncClient, monkeypatch) -> None:
     monkeypatch.setattr(framed, "JOINED_BYTES_MAX", 2500)
+    subscriptions, follow = [], framed.FramedConnection.follow
+
+    def noted_follow(*arguments) -> framed.Subscription:
+        subscriptions.append(follow(*arguments))
+        return subscriptions[-1]
+
+    monkeypatch.setattr(framed.FramedConnection, "follow", noted_follow)
     values = [b"%d" % number * 1000 for number in range(5)]
     async with aclosing(log.tail_pages("s")) as pages:
         assert values_of([await anext(pages)]) == VALUES
-        waiting = pages._pages.ag_frame.f_locals["self"]._source._subscription._pages
+        waiting = subscriptions[-1]._pages
         for number, value in enumerate(values, 1):
             await log.produce("s", value)
             await node.until(lambda: sum(len(each) > 1000 for each in waiting) == number)  # noqa: B023

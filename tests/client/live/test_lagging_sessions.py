@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
 from cute_logger.client import AsyncClient, UnknownStream
-from cute_logger.client.transport import caller, selection
+from cute_logger.client.transport import selection
 from cute_logger.node.http import request
 from support.waiting import until
 
@@ -43,16 +43,9 @@ def lagging(cluster: list[Node]) -> Iterator[None]:
     transport.write(b"".join(held))
 
 
-async def first_offset_of_tail(log: AsyncClient) -> int:
-    async with aclosing(log.tail("s", -2)) as records:
-        return (await anext(records)).offset
-
-
-async def test_every_kind_of_read_waits_for_administrative_changes(
-    log: AsyncClient, cluster: list[Node], monkeypatch: pytest.MonkeyPatch
+async def test_every_kind_of_read_sees_administrative_changes(
+    log: AsyncClient, cluster: list[Node]
 ) -> None:
-    monkeypatch.setattr(caller, "PREFERRED_S", DEADLINE_S)
-    monkeypatch.setattr(request, "PREFERRED_MS_MAX", DEADLINE_S * 1000)
     with lagging(cluster):
         await log.trim("s", 1)
         await log.delete_stream("gone")
@@ -63,29 +56,29 @@ async def test_every_kind_of_read_waits_for_administrative_changes(
             log.streams(),
             log.count("*"),
             log.read_log_page("s"),
-            first_offset_of_tail(log),
             log.read("gone"),
             return_exceptions=True,
         )
-        await until(lambda: len(cluster[1].replica.reads._applied_waiters) >= 7)
-    records, info, streams, counts, page, offset, error = await reads
+        await until(lambda: cluster[1].replica._engine._barrier.is_requested)
+    records, info, streams, counts, page, error = await reads
     assert len(records) == len(streams) == counts.total == len(page.records) == 1
-    assert info.log_start_offset == offset == 1
+    assert info.log_start_offset == 1
     assert isinstance(error, UnknownStream)
 
 
-async def test_calls_return_the_older_state_if_the_lag_lasts(
+async def test_local_reads_wait_only_for_own_appends(
     log: AsyncClient, cluster: list[Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(caller, "PREFERRED_S", 0.05)
     monkeypatch.setattr(selection, "fitter_than", lambda *_: [])
     with lagging(cluster):
         before = log.session_token
         await log.trim("s", 1)
-        assert len(await log.read("s")) == 2
+        assert len(await log.read("s", consistency="local")) == 2
         assert log.session_token > before
         await log.produce("s", "c")
-        assert (await log.stream("s")).high_watermark == 2
+        described = asyncio.create_task(log.stream("s", consistency="local"))
+        await until(lambda: cluster[1].replica.reads._applied_waiters)
+    assert (await described).high_watermark == 3
 
 
 @pytest.mark.parametrize(

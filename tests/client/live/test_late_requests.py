@@ -213,7 +213,7 @@ async def test_writes_warn_if_a_gateway_hides_the_stream_id(node, caplog, status
 
 
 async def test_gateway_without_reads_applies_a_write_once_if_its_condition_is_ignored(node) -> None:
-    """Nodes before 0.10.0 ignore both headers."""
+    """The gateway drops both headers."""
     await node.create("orders")
     await node.append("orders", "a")
     statuses, ignored = {"GET": 404}, (ATTEMPT_HEADER, IF_STREAM_ID_HEADER)

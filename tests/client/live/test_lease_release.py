@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 NAMES = ["orders", "orders@1", "orders@2"]
 FIRST = rb"POST \S*/orders/lease"
-RENEWAL = rb"POST \S*/orders/lease\S*hold_ms"
+RENEWAL = rb"POST \S*/orders(%400)?/lease\S*hold_ms"
 OTHER = rb"POST \S*/orders(@|%40)2/lease"
 
 
@@ -54,7 +54,7 @@ async def proxy(node, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stalling
 async def log(proxy: StallingProxy) -> AsyncIterator[AsyncClient]:
     async with AsyncClient(proxy.url, timeout=120) as log:
         # This also gets the client its ticket, without which a stalled request would be refused.
-        await log.create_stream("orders", partitions=len(NAMES))
+        await log.create_stream("orders")
         await log.produce("orders", "a pear")
         yield log
 
@@ -86,6 +86,8 @@ async def test_request_in_flight_leaves_no_lease(
     node, proxy, log, monkeypatch, partition, pattern, skipped, is_late
 ) -> None:
     monkeypatch.setattr(topic_lease, "TTL_MS", 600)
+    if partition is not None:
+        await log.alter_stream("orders", partitions=len(NAMES))
     proxy.pattern, proxy.skipped = pattern, skipped
     consuming = asyncio.create_task(consume(log, partition=partition))
     await until(lambda: proxy.stalled)

@@ -16,10 +16,8 @@ from cute_logger.client import AsyncClient, Client, Consumer, LeaseLost, Outcome
 from cute_logger.client.consumer import held_lease
 from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.common.leases import AWAY_S
-from cute_logger.testing.cluster import ProcessCluster, Site
-from support.builds import RELEASE_0_7, command_of
+from cute_logger.testing.cluster import ProcessCluster
 from support.extent import beyond_sample
-from support.releases import Release
 from support.tcp_proxy import SilentAddress, TcpProxy
 from support.waiting import DEADLINE_S, until
 
@@ -305,13 +303,10 @@ async def test_probes_find_a_node_that_came_up_after_the_given_one_failed(
 
 
 @pytest.mark.beyond_sample
-@pytest.mark.parametrize("build", [None, RELEASE_0_7], ids=["this build", "0.7.0"])
 async def test_holder_continues_through_a_restart_of_all_nodes_and_a_failover(
-    build: Release | None, tmp_path: Path
+    tmp_path: Path,
 ) -> None:
-    names = ["n1", "n2", "n3"]
-    sites = {name: Site("127.0.0.1", tmp_path, command_of(build)) for name in names if build}
-    nodes = ProcessCluster(tmp_path, 3, sites=sites)
+    nodes = ProcessCluster(tmp_path, 3)
     nodes.start()
     try:
         await nodes.leader()

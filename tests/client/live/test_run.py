@@ -10,7 +10,7 @@ import threading
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 from uuid import uuid4
@@ -254,7 +254,7 @@ def test_last_attempt_does_not_count_as_begun_with_a_suspect(url, log, queue, ha
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_stopped_batch_is_not_exhausted_and_warns(log, queue, caplog, is_stopped) -> None:
+def test_interrupted_batch_exits(log, queue, is_stopped) -> None:
     log.produce(queue, ["first", "second"])
 
     def handle(job: Job) -> None:
@@ -262,18 +262,17 @@ def test_stopped_batch_is_not_exhausted_and_warns(log, queue, caplog, is_stopped
             signal.raise_signal(signal.SIGTERM)
             until_blocking(lambda: jobs.is_stopped)
 
-    with log.work(queue, group="g", until_empty=True) as jobs:
+    ending = pytest.raises(SystemExit, match="143") if is_stopped else nullcontext()
+    with ending, log.work(queue, group="g", until_empty=True) as jobs:
         jobs.run(handle)
     assert jobs.is_exhausted != is_stopped
-    assert ("stopped before it found the queue empty" in caplog.text) == is_stopped
 
 
-def test_stopped_service_does_not_warn(log, queue, caplog) -> None:
+def test_stopped_service_returns(log, queue) -> None:
     log.produce(queue, "job")
     with log.work(queue, group="g") as jobs:
         jobs.run(lambda job: jobs.stop())
     assert not jobs.is_exhausted
-    assert "stopped before" not in caplog.text
 
 
 def test_other_threads_install_no_signal_handlers(log: Client, queue: str) -> None:

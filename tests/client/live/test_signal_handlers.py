@@ -233,7 +233,7 @@ async def test_client_survives_a_signal_handler_at_any_bytecode(
             with calling(program) as call:
                 try:
                     has_run = interrupted_at(step, lambda: handler(program), call)
-                except (ClientUnusable, OutcomeUnknown):
+                except ClientUnusable, OutcomeUnknown:
                     assert handler is Program.close
             if not has_run:
                 break
@@ -307,6 +307,7 @@ async def test_futures_work_with_the_functions_of_concurrent_futures(node: Any) 
             assert next(completed) is failed
             slow.flush()
             assert [*completed] == [pending]
+            assert failed.exception()  # or closing the client would raise it
 
     await asyncio.to_thread(wait)
 

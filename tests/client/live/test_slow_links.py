@@ -114,7 +114,9 @@ async def check_hidden_upload(link: SlowProxy, url: str, monkeypatch: pytest.Mon
     assert SIZE < link.carried["up"] < 1.1 * SIZE
 
 
-async def test_upload_to_an_older_node_is_sent_once(link: SlowProxy, monkeypatch) -> None:
+async def test_upload_is_sent_once_if_a_proxy_drops_its_header(
+    link: SlowProxy, monkeypatch
+) -> None:
     monkeypatch.setattr(cluster_routes, "UPLOADS_HEADER", "Unknown")
     await check_hidden_upload(link, link.url, monkeypatch)
 
@@ -151,7 +153,7 @@ async def test_upload_that_a_proxy_swallows_is_resent(link: SlowProxy, is_framed
 
 
 @pytest.mark.parametrize("is_framed", [True, False])
-async def test_swallowed_upload_to_an_older_node_is_resent_within_a_short_timeout(
+async def test_swallowed_upload_without_its_header_is_resent_within_a_short_timeout(
     link: SlowProxy, monkeypatch, is_framed: bool
 ) -> None:
     monkeypatch.setattr(cluster_routes, "UPLOADS_HEADER", "Unknown")

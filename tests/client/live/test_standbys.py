@@ -13,6 +13,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Consumer, LeaseLost
 from cute_logger.client.consumer import held_lease
+from cute_logger.replication import levels
 from support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -41,7 +42,7 @@ async def test_stopped_standby_gives_up(
     monkeypatch.setattr(held_lease, "STOPPING_S", 0.1)
     await log.lease("billing", "orders", member="first", ttl_ms=300_000)
     if not is_reachable:
-        monkeypatch.setattr(AsyncClient, "_fetch_position", lambda *_: asyncio.Future())
+        monkeypatch.setattr(AsyncClient, "_fetch_position", lambda *_, **__: asyncio.Future())
     standby = log.consume("orders", group="billing")
     reading = asyncio.create_task(read_all(standby))
     await until(lambda: "is a standby" in caplog.text)
@@ -82,13 +83,15 @@ async def test_default_member_names_the_process_on_any_host(
 async def test_consumer_pauses_between_its_requests_while_a_worker_holds_a_job(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lease, asked_at = log.lease, []
+    """This happens only while a cluster's feature level is too low to refuse the consumer."""
+    monkeypatch.setattr(levels, "KEPT_JOBS", levels.NEWEST_LEVEL + 1)
+    lease, asked_at = log._request_lease, []
 
     async def timed_lease(*args: Any, **options: Any) -> object:
         asked_at.append(time.monotonic())
         return await lease(*args, **options)
 
-    monkeypatch.setattr(log, "lease", timed_lease)
+    monkeypatch.setattr(log, "_request_lease", timed_lease)
     async with log.work("orders", group="billing") as jobs, await anext(jobs):
         jobs.stop()
         standby = log.consume("orders", group="billing", until_empty=True)

@@ -18,7 +18,7 @@ from support.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
-ALL: dict[str, Any] = {"group": "g", "partition": "all"}
+GROUP: dict[str, Any] = {"group": "g"}
 ROOT = "a-root-token-of-this-test"
 
 
@@ -57,7 +57,7 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
         return f"long poll {name}" if waits else f"poll {name}"
 
     count(Topic, "positions", lambda *_, **__: "listing")
-    count(Topic, "refresh", lambda *_: "refresh")
+    count(Topic, "refresh", lambda *_, **__: "refresh")
     count(worker.Worker, "_poll", poll_label)
     return counts
 
@@ -69,12 +69,12 @@ async def until_more(requests: Counter[str], kind: str, count: int) -> None:
 
 async def test_idle_worker_has_one_poll_and_lists_without_refreshing(log, requests, monkeypatch):
     monkeypatch.setattr(topic_worker, "REFRESH_S", 3600)
-    async with log.work("orders", **ALL) as jobs:
+    async with log.work("orders", **GROUP) as jobs:
         waiting = asyncio.ensure_future(anext(jobs))
         await until_more(requests, "listing", 10)
-        await until(lambda: requests["long poll orders"])
-        assert [kind for kind in requests if "long poll" in kind] == ["long poll orders"]
-        assert requests["refresh"] == 1
+        await until(lambda: requests["long poll orders@0"])
+        assert [kind for kind in requests if "long poll" in kind] == ["long poll orders@0"]
+        assert requests["refresh"] == 2
         await log.produce("orders@3", "job")
         with await waiting as job:
             pass
@@ -84,7 +84,7 @@ async def test_idle_worker_has_one_poll_and_lists_without_refreshing(log, reques
 async def test_busy_worker_only_looks_for_partitions(log, requests, monkeypatch) -> None:
     monkeypatch.setattr(topic_worker, "REFRESH_S", 0.02)
     await log.produce("orders@1", "job")
-    async with log.work("orders", **ALL) as jobs:
+    async with log.work("orders", **GROUP) as jobs:
         with await anext(jobs):
             await until_more(requests, "refresh", 2)
             before = requests["listing"]
@@ -96,7 +96,7 @@ async def test_busy_worker_only_looks_for_partitions(log, requests, monkeypatch)
 async def test_single_partition_is_listed_once(log, requests, monkeypatch) -> None:
     monkeypatch.setattr(topic_worker, "REFRESH_S", 0.02)
     await log.create_stream("single")
-    async with log.work("single", **ALL) as jobs:
+    async with log.work("single", group="g", partition="all") as jobs:
         waiting = asyncio.ensure_future(anext(jobs, None))
         await until_more(requests, "refresh", 10)
         jobs.stop()
@@ -107,7 +107,7 @@ async def test_single_partition_is_listed_once(log, requests, monkeypatch) -> No
 async def test_delayed_and_retried_jobs_are_found(log, monkeypatch) -> None:
     monkeypatch.setattr(topic_worker, "POLL_S", 3600)
     await log.produce("orders@2", "job", delay=0.3)
-    async with log.work("orders", backoff=0.3, **ALL) as jobs:
+    async with log.work("orders", backoff=0.3, **GROUP) as jobs:
         (await anext(jobs)).retry()
         with await anext(jobs) as job:
             pass
@@ -117,7 +117,7 @@ async def test_delayed_and_retried_jobs_are_found(log, monkeypatch) -> None:
 async def test_blocked_jobs_cause_no_poll_for_each_listing(log, requests, monkeypatch) -> None:
     monkeypatch.setattr(topic_worker, "POLL_S", 3600)
     await log.produce("orders@1", [Record("job", key="ann")] * 2)
-    async with log.work("orders", **ALL) as jobs:
+    async with log.work("orders", **GROUP) as jobs:
         with await anext(jobs):
             waiting = asyncio.ensure_future(anext(jobs))
             await until_more(requests, "listing", 5)
@@ -132,12 +132,12 @@ async def test_blocked_jobs_cause_no_poll_for_each_listing(log, requests, monkey
 
 async def test_open_poll_of_a_busy_worker_keeps_no_job(log, requests, monkeypatch) -> None:
     monkeypatch.setattr(worker, "IDLE_S", 3600)
-    async with log.work("orders", ttl=3600, **ALL) as busy, log.work("orders", **ALL) as idle:
+    async with log.work("orders", ttl=3600, **GROUP) as busy, log.work("orders", **GROUP) as idle:
         waiting = asyncio.ensure_future(anext(busy))
-        await until(lambda: requests["long poll orders"])
+        await until(lambda: requests["long poll orders@0"])
         await log.produce("orders@1", "long")
         with await waiting:
-            await log.produce("orders", "next")
+            await log.produce("orders@0", "next")
             job = await asyncio.wait_for(anext(idle), DEADLINE_S)
     assert (job.record.value, job.attempt) == (b"next", 1)
 
@@ -149,7 +149,7 @@ async def test_round_that_loses_to_the_long_poll_keeps_no_job(log, monkeypatch) 
     async def slow_round(self, name: str, count: int, *, waits: bool = True) -> worker.Polled:
         polled = await poll(self, name, count, waits=waits)
         if name == "orders@1":
-            await log.produce("orders", "quicker")
+            await log.produce("orders@0", "quicker")
             await has_job.wait()
         return polled
 
@@ -158,7 +158,7 @@ async def test_round_that_loses_to_the_long_poll_keeps_no_job(log, monkeypatch) 
 
     monkeypatch.setattr(worker.Worker, "_poll", slow_round)
     await log.produce("orders@1", "slower")
-    async with log.work("orders", ttl=3600, **ALL) as jobs:
+    async with log.work("orders", ttl=3600, **GROUP) as jobs:
         with await anext(jobs):
             has_job.set()
             await until(is_released)
@@ -166,11 +166,11 @@ async def test_round_that_loses_to_the_long_poll_keeps_no_job(log, monkeypatch) 
 
 async def test_worker_stops_prefetching_once_it_is_idle(log, requests) -> None:
     await log.produce("orders@1", ["quick"] * 20)
-    async with log.work("orders", **ALL) as jobs:
+    async with log.work("orders", **GROUP) as jobs:
         for _ in range(20):
             with await anext(jobs):
                 pass
-        await log.wait_for_jobs("orders", "g", partition="all")
+        await log.wait_for_jobs("orders", "g")
         waiting = asyncio.ensure_future(anext(jobs))
         await until_more(requests, "listing", 5)
         await log.produce("orders@2", ["long"] * 8)
@@ -184,7 +184,7 @@ async def test_transaction_frees_the_next_job_of_its_key_without_a_listing(
 ) -> None:
     await log.create_stream("results")
     await log.produce("orders@1", [Record("job", key="ann")] * 2)
-    async with log.work("orders", ttl=3600, **ALL) as jobs:
+    async with log.work("orders", ttl=3600, **GROUP) as jobs:
         first = await anext(jobs)
         monkeypatch.setattr(topic_worker.TopicWorker, "_find_due", lambda *_: None)
         async with first:
@@ -201,13 +201,13 @@ async def test_batch_begins_before_it_has_joined_the_first_partition(log, monkey
     join, has_job = topic_worker.TopicWorker._join, asyncio.Event()
 
     async def slow_join(self, partition: str) -> None:
-        if partition == "orders":
+        if partition == "orders@0":
             await has_job.wait()
         await join(self, partition)
 
     monkeypatch.setattr(topic_worker.TopicWorker, "_join", slow_join)
     await log.produce("orders@1", "job")
-    async with log.work("orders", until_empty=True, **ALL) as jobs:
+    async with log.work("orders", until_empty=True, **GROUP) as jobs:
         async for job in jobs:
             async with job:
                 has_job.set()
@@ -220,7 +220,7 @@ async def test_throttled_worker_leaves_the_quota_to_its_renewals(url, log, reque
     monkeypatch.setattr(topic_worker, "POLL_S", 3600)
     monkeypatch.setattr(topic_worker, "THROTTLED_S", 3600)
     token = await log.create_token("app", "admin", requests_per_s=10_000)
-    async with AsyncClient(url, token=token) as limited, limited.work("orders", **ALL) as jobs:
+    async with AsyncClient(url, token=token) as limited, limited.work("orders", **GROUP) as jobs:
         waiting = asyncio.ensure_future(anext(jobs, None))
         await until_more(requests, "listing", 3)
         with monkeypatch.context() as patch:
@@ -241,12 +241,12 @@ async def test_skipped_gap_is_committed_without_a_later_record(log, until_empty)
     async def has_committed() -> bool:
         return await offsets() == [3, 3]
 
-    async with log.consume("orders", until_empty=True, **ALL) as orders:
+    async with log.consume("orders", until_empty=True, **GROUP) as orders:
         assert await orders.batch() == []
     for name, start in ("orders@1", 3), ("orders@2", 2):
         await log.produce(name, ["order"] * 3)
         await log.trim(name, start)
-    async with log.consume("orders", on_gap="skip", until_empty=until_empty, **ALL) as orders:
+    async with log.consume("orders", on_gap="skip", until_empty=until_empty, **GROUP) as orders:
         assert (await anext(orders)).stream == "orders@2"
         waiting = asyncio.ensure_future(anext(orders, None))
         if not until_empty:
@@ -254,13 +254,13 @@ async def test_skipped_gap_is_committed_without_a_later_record(log, until_empty)
             orders.stop()
         assert await waiting is None
     assert await offsets() == [3, 3]
-    async with log.consume("orders", until_empty=True, **ALL) as orders:
+    async with log.consume("orders", until_empty=True, **GROUP) as orders:
         assert await orders.batch() == []
 
 
 async def test_skipped_gap_is_not_committed_past_an_unfinished_record(log) -> None:
     await log.produce("orders@1", "unfinished")
-    async with log.consume("orders", on_gap="skip", **ALL) as orders:
+    async with log.consume("orders", on_gap="skip", **GROUP) as orders:
         await anext(orders)
         orders._note_skipped_gap("orders@1", 1)
     assert await log.committed_offset("g", "orders@1") == 0
@@ -276,7 +276,7 @@ async def test_skipped_gap_is_not_committed_past_a_transaction(log, monkeypatch)
 
     monkeypatch.setattr(consumer, "COMMIT_EVERY_S", 3600)
     await log.produce("orders@1", "ignored")
-    async with log.consume("orders", on_gap="skip", until_empty=True, **ALL) as orders:
+    async with log.consume("orders", on_gap="skip", until_empty=True, **GROUP) as orders:
         await anext(orders)
         orders._note_skipped_gap("orders@1", 2)
         await log.produce("orders@2", "order")

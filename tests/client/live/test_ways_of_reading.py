@@ -25,11 +25,11 @@ from cute_logger.client.api import partial_results, topic
 from cute_logger.client.consumer.held_lease import Standby
 from cute_logger.client.global_order import source
 from cute_logger.client.models import log as log_models
-from cute_logger.client.partitions import no_partition_warning
 from cute_logger.client.work import worker
 from cute_logger.common.units import MiB
 from support.command import cute_here
 from support.extent import extent
+from support.round_trips import BACKLOG_RECORDS, BACKLOG_ROUND_TRIPS_MAX, RoundTrips, append_backlog
 from support.scenarios import assert_pass, play
 from support.waiting import DEADLINE_S, until
 from support.ways_of_reading import (
@@ -62,7 +62,7 @@ def under(*conditions: str) -> pytest.MarkDecorator:
 
 
 def names_of(count: int) -> list[str]:
-    return ["orders", *(f"orders@{number}" for number in range(1, count))]
+    return [f"orders@{number}" for number in range(count)]
 
 
 @dataclass
@@ -76,21 +76,20 @@ class Scene:
 
     def places(self, names: list[str], offsets: Any) -> list[Place]:
         """Return those of the given records that the program's way covers."""
-        covered = names if self.program.case.way.covers_topic else {"orders"} & {*names}
-        return [*product(covered, offsets)]
+        if self.program.case.way.covers_topic:
+            return [*product(names, offsets)]
+        return [*product([self.program.topic], offsets)] if "orders@0" in names else []
 
     async def append(self, names: list[str], values: list[Any], **options: Any) -> None:
-        with no_partition_warning():
-            for name in names:
-                await self.log.produce(name, values, **options)
+        for name in names:
+            await self.log.produce(name, values, **options)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[asyncio.Task[None]]:
         """Run the program; a standby first waits for another member."""
         program, lease = self.program, None
         if program.case.role == "standby":
-            with no_partition_warning():
-                lease = await self.log.lease(GROUP, program.position, ttl_ms=3_600_000)
+            lease = await self.log.lease(GROUP, program.position, ttl_ms=3_600_000)
         task = asyncio.create_task(program.run())
         try:
             if lease is not None:
@@ -132,7 +131,10 @@ async def scene(case: Case, start_node, tmp_path, monkeypatch) -> AsyncIterator[
     urls = [node.config.http_url]
     (tmp_path / "history").mkdir()
     async with AsyncClient(urls, timeout=DEADLINE_S) as log:
-        program = Program(case, urls, "orders", tmp_path / "history", {"timeout": DEADLINE_S})
+        # The tests of memory give a way of one partition a plain stream.
+        is_whole = case.way.covers_topic or case.condition in ("backlog", "left", "failed")
+        name = "orders" if is_whole else "orders@0"
+        program = Program(case, urls, name, tmp_path / "history", {"timeout": DEADLINE_S})
         yield Scene(node, log, program, standbys)
 
 
@@ -189,16 +191,15 @@ def test_every_cell_has_a_case_or_a_reason_and_all_pairs_are_covered() -> None:
 @under("trimmed in part", "trimmed to the end")
 async def test_removed_records_are_reported_or_replayed(scene, case, caplog) -> None:
     log, program, names = scene.log, scene.program, names_of(4)
-    trimmed = ["orders", "orders@3"]
+    trimmed = ["orders@0", "orders@3"]
     start = 3 if case.condition == "trimmed in part" else 5
     await log.create_stream("orders", partitions=4)
     await scene.append(names, [MARK] * 5)
     if case.client == "history":
         copy = "history", "copy", "orders", str(program.history), "--server", program.urls[0]
         assert (await cute_here(*copy)).code == 0
-    with no_partition_warning():
-        for name in trimmed:
-            await log.trim(name, start)
+    for name in trimmed:
+        await log.trim(name, start)
     is_worker = case.way.method == "work"  # it gets only the nodes' records, and a warning
     is_replayed = case.client == "history" and not is_worker
     expected = scene.places(["orders@1", "orders@2"], range(5))
@@ -212,8 +213,8 @@ async def test_removed_records_are_reported_or_replayed(scene, case, caplog) -> 
         if case.way.waits:
             await until(lambda: task.done() or len(program.seen) == len(expected))
             await until(lambda: task.done() or is_replayed or removal_warnings(caplog))
-            await scene.append(["orders"], [MARK])
-            expected.append(("orders", 5))
+            await scene.append(["orders@0"], [MARK])
+            expected.append(("orders@0", 5))
         await task
     scene.check_seen(expected)
     assert bool(removal_warnings(caplog)) != is_replayed
@@ -234,8 +235,7 @@ async def test_compaction_is_reported_only_to_workers(scene, case, caplog) -> No
     kept = [2, 3, 5, 6]
 
     async def is_compacted() -> bool:
-        with no_partition_warning():
-            pages = [await log.read_page(name, 0) for name in names]
+        pages = [await log.read_page(name, 0) for name in names]
         return all([record.offset for record in page.records] == kept for page in pages)
 
     await until(is_compacted)
@@ -263,7 +263,7 @@ async def test_first_records_of_a_partition_arrive(scene, case, caplog) -> None:
             await task
         elif case.name == "consume all":
             await until(has_positions)
-        await scene.append(["orders"], [MARK] * 2)
+        await scene.append(["orders@0"], [MARK] * 2)
         await until(lambda: task.done() or len(program.seen) == 2)
         if case.condition == "added":
             await scene.node.replica.writes.add_partitions("orders", 5, timeout_s=DEADLINE_S)
@@ -283,6 +283,24 @@ def test_all_ways_share_one_outage() -> None:
 
 def test_tails_leave_a_node_that_stays_alone_within_a_second() -> None:
     assert_pass(play(OUTAGE.with_name("partial_recovery.py"), extent([1], range(6)), [], 5))
+
+
+# ---- idle partitions do not slow a busy one down
+
+
+@under("one busy")
+@pytest.mark.parametrize("busy", ["orders@1", "orders@99"], ids=["watched", "unwatched"])
+async def test_one_busy_partition_among_many_needs_few_round_trips(
+    scene, case, busy, monkeypatch
+) -> None:
+    await scene.log.create_stream("orders", partitions=100)
+    await append_backlog(scene.log, busy, MARK)
+    trips = RoundTrips(monkeypatch)
+    scene.leave_after(BACKLOG_RECORDS)
+    async with scene.running() as task:
+        await task
+    scene.check_seen(scene.places([busy], range(BACKLOG_RECORDS)))
+    assert 0 < trips.by_stream["log" if case.way.is_global else busy] <= BACKLOG_ROUND_TRIPS_MAX
 
 
 # ---- memory
@@ -324,8 +342,7 @@ async def tiny_records(node, monkeypatch) -> AsyncIterator[AsyncClient]:
     monkeypatch.setattr(log_models, "ENTRY_BYTES_MAX", 30_000)
     async with AsyncClient(node.config.http_url, timeout=DEADLINE_S) as log:
         await log.create_stream("orders", partitions=5)
-        with no_partition_warning():
-            await log.transact([TxAppend(name, [b"1"] * 100) for name in names_of(5)])
+        await log.transact([TxAppend(name, [b"1"] * 100) for name in names_of(5)])
         yield log
 
 
@@ -392,12 +409,10 @@ async def test_worker_prefetches_fewer_jobs_once_they_are_large(node, monkeypatc
 
 @under("left", "failed")
 async def test_nothing_is_kept_afterwards(scene, case, request) -> None:
-    log, program, names = scene.log, scene.program, names_of(3)
-    await log.create_stream("orders", partitions=3)
-    for _ in range(8 if case.way.covers_topic else 24):
-        await scene.append(
-            names[: 3 if case.way.covers_topic else 1], [LARGE] * 10, compression="zstd"
-        )
+    log, program, names = scene.log, scene.program, names_of(3 if case.way.covers_topic else 1)
+    await log.create_stream("orders", partitions=len(names))
+    for _ in range(24 // len(names)):
+        await scene.append(names, [LARGE] * 10, compression="zstd")
     samples = []
 
     async def end_early() -> bool:

@@ -26,13 +26,13 @@ def test_blocking_call_without_partition_names_the_alternative(name: str, idle: 
         getattr(idle, name)("orders", partition="all")
     cause, _, advice = str(refused.value).partition(": ")
     assert cause == f"Client.{name}() got an unexpected keyword argument 'partition'"
-    assert "log.partition(stream, key)" in advice
+    assert ("key chooses it" if name in APPENDS else "log.partition(stream, key)") in advice
     assert ("append to" in advice) == (name in APPENDS)
 
 
 async def test_producer_with_asyncio_names_the_alternative(node: Any) -> None:
     async with AsyncClient(node.config.http_url) as log:
-        with pytest.raises(TypeError, match=r"^AsyncClient\.producer\(.* log\.partition\("):
+        with pytest.raises(TypeError, match=r"^AsyncClient\.producer\(.* key chooses it"):
             log.producer("orders", partition=1)
 
 

@@ -140,7 +140,7 @@ def test_full_page_of_a_scan_ends_well_before_its_copy() -> None:
 
 async def test_copy_of_a_long_poll_does_not_wait(calls: ScriptedCalls) -> None:
     await calls.call(replace(READ, query={"wait_ms": 10}, wait_s=0.01), frozen, ok())
-    assert [request.query for request in calls.sent] == [{"wait_ms": "10"}, {}]
+    assert [request.query.get("wait_ms") for request in calls.sent] == ["10", None]
 
 
 @pytest.mark.usefixtures("calls")

@@ -11,7 +11,8 @@ import pytest
 
 from cute_logger.client import ClusterUnreachable, OutOfOrderSequence
 from cute_logger.client.producer import send_window
-from cute_logger.client.producer.producer import BatchingProducer, ProducerConfig
+from cute_logger.client.producer.config import ProducerConfig
+from cute_logger.client.producer.producer import BatchingProducer
 from cute_logger.client.producer.producer_pool import RegisteredProducer
 from cute_logger.client.transport import overtime, transfer_size
 from cute_logger.client.transport.caller import ClusterCaller
@@ -294,7 +295,7 @@ async def test_producer_narrows_its_window_if_slow_batches_overtake(monkeypatch)
 
     config = ProducerConfig(batch_records=1)
     async with BatchingProducer(
-        "s", config, append=append, register=register, on_close=id
+        "s", config, append=append, register=register, find_route=id, on_close=id
     ) as producer:
         await producer.send_many(values)
     assert stored == [*range(50)]
@@ -309,7 +310,7 @@ class NarrowedProducer:
         self.responds = asyncio.Event()
         config = ProducerConfig(linger_ms=0)
         self.producer = BatchingProducer(
-            "s", config, append=self._append, register=self._register, on_close=id
+            "s", config, append=self._append, register=self._register, find_route=id, on_close=id
         )
         self.producer._window._width = 1.5
 

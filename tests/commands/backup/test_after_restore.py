@@ -54,11 +54,12 @@ async def test_delayed_jobs_keep_their_time_in_an_old_copy(
 ) -> None:
     """The cluster idles for 5 hours, and its copy is used 15 hours after that."""
     client, node = old.client, old.node
-    await client.create_stream("jobs", {"retention.ms": "6h"})
+    await client.create_stream("jobs")
     async with old.following():
         await client.produce("jobs", ["retried", "free"])
         for hours in (30, 10):
             await client.produce("jobs", "delayed", delay=hours * 3600)
+        await client.alter_stream("jobs", {"retention.ms": "6h"})  # it would refuse these delays
         taken = await node.call("POST", JOBS, status=200, json={"take": 1})
         failed = {"lease": taken["lease"], "offsets": [0], "delay_ms": 30 * HOUR_MS}
         await node.call("POST", JOBS, status=200, json={"failed": [failed]})
@@ -180,13 +181,39 @@ async def test_cursor_is_refused_if_the_restore_lacks_records_before_it(old: Sit
     until = f"--until={await moment()}"
     await old.client.delete_stream("brief")
     await old.cute("create")
-    async with old.restored(until) as new:
+    async with old.restored(until, "--even-if-torn") as new:
         assert await values_after(new, shared) == [b"2"]
         with pytest.raises(SessionLost):
             await values_after(new, later)
 
 
-# ---- warnings of --until without an archive
+# ---- --until without an archive
+
+
+@pytest.mark.parametrize("other_part", ["offset", "trimmed record"])
+async def test_until_without_an_archive_fails_if_it_may_tear_a_transaction(
+    old: Site, other_part: str
+) -> None:
+    client = old.client
+    await client.create_stream("invoices")
+    await client.produce("orders", "a", create=True)
+    await old.cute("create")
+    if other_part == "offset":
+        await client.transact([TxAppend("invoices", "a")], [TxCommit("billing", "orders", 1)])
+    else:
+        await client.transact([TxAppend("invoices", "a"), TxAppend("orders", "billed")])
+        await client.trim("orders", 2)
+    await client.produce("invoices", "a mistake")
+    await old.cute("create")
+
+    said = await old.restore("--until=invoices:1", code=1)
+    named = "repeat work: billing" if other_part == "offset" else "lack records: orders"
+    assert ("may tear transactions" in said, named in said, "--even-if-torn" in said) == (True,) * 3
+    (words,) = (shlex.split(line) for line in said.splitlines() if "cute backup restore" in line)
+    alone = await cute_here(*words[1:])  # into the folder of the failed attempt
+    assert (alone.code, "warning" in alone.stderr) == (0, False)
+    assert b"kept invoices: 0 records" in alone.stdout
+    assert b"from the next backup" not in alone.stdout
 
 
 async def test_until_without_an_archive_names_what_may_be_inconsistent(old: Site) -> None:
@@ -207,7 +234,7 @@ async def test_until_without_an_archive_names_what_may_be_inconsistent(old: Site
     await client.alter_stream("tuned", {"retention.ms": "1h"})
     await old.cute("create")
 
-    differences = (await old.restore(until, "--json"))["differences"]
+    differences = (await old.restore(until, "--even-if-torn", "--json"))["differences"]
     del differences["command"]
     assert differences == {
         "may_be_torn": True,
@@ -218,7 +245,7 @@ async def test_until_without_an_archive_names_what_may_be_inconsistent(old: Site
         "missing_indexes": ["invoices/by-key"],
         "altered_streams": ["tuned"],
     }
-    said = await old.restore(until)
+    said = await old.restore(until, "--even-if-torn")
     for text in (
         "may be torn",
         "brief, keys",

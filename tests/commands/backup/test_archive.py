@@ -23,6 +23,7 @@ from data_folders.backups import facts
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api.backups import BackupCalls
+from cute_logger.client.partitions import stored_name
 from cute_logger.commands.backup import archiver, catalog, stream_planning
 from cute_logger.commands.backup.archive import Archive, write_piece
 from cute_logger.commands.backup.archiver import Archiver, Diverged
@@ -173,11 +174,13 @@ async def test_restore_has_the_exact_state_at_a_time_an_index_an_offset_and_the_
             await client.create_stream(name)
         await client.create_index("orders", "by-user", "header:user")
         await busy.write(client, 0)
-        await client.create_token("till", "write")
+        for name in ("till", "scale"):
+            await client.create_token(name, "write")
         expected, time_ms, index = await facts(client), await moment(), await site.archived()
         await client.produce("orders", "mistake")
         await client.alter_stream("orders", {"retention.ms": 10**9})
-        await client.revoke_token("till")
+        await client.revoke_token("scale")
+        await client.create_token("later", "write")
         await client.delete_stream("invoices")
         await site.cute("create")
         await client.produce("orders", "last")
@@ -675,6 +678,8 @@ async def test_lag_is_reported_until_unfollow(site: Site, monkeypatch) -> None:
     ("words", "message"),
     [
         ("follow x --every 1ms", "expected at least 10ms"),
+        ("follow x --keep 12m --every 1ms", "minutes or months"),
+        ("follow x --keep 12min --every 1ms", "expected at least 10ms"),
         ("restore x --data d --id n1 --cluster n1=h:1 --until-index 5 --no-archive", "combined"),
         ("restore x --data d --id n1 --cluster n1=h:1 --until @5", "--until-index 5"),
     ],
@@ -694,7 +699,10 @@ async def test_archive_of_a_release_is_verified_and_replayed(site: Site, version
     max(site.path.glob("backups/*")).unlink()
     for until_ms, expected in facts_of(f"archive-{version}"):
         async with site.restored(f"--until={until_ms}") as new:
-            assert await kept_archives.facts(new.client) == expected
+            assert await kept_archives.facts(new.client) == expected | {"tokens": []}
+    # The archive ends with the revocation of its only token.
+    done = await site.restore("--json", f"--until={until_ms}")
+    assert done["revoked_tokens"] == expected["tokens"]
 
 
 async def values_of(site: Site, stream: str) -> list[str]:
@@ -848,7 +856,9 @@ async def test_compacted_partitions_of_a_deleted_stream_are_restored(open_site: 
             for name in names:
                 value = f"{name} {number} ".encode() * 600
                 await client.produce(name, [Record(value, b"k%d" % (number % 5))] * 2)
-        await until(lambda: all(any(r.generation for r in streams[n].segments) for n in names))
+        await until(
+            lambda: all(any(r.generation for r in streams[stored_name(n)].segments) for n in names)
+        )
         expected = await newest(names)
         await client.delete_stream("state")
     await site.cute("restore-stream", "state")

@@ -12,6 +12,7 @@ import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -19,7 +20,7 @@ from data_folders import archives, busy, level_8
 from data_folders.backups import VERSIONS, facts, records_of
 
 from cute_logger.client import AsyncClient
-from cute_logger.replication.engine import engine
+from cute_logger.replication import levels
 from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.archives import following, until_archived
 from support.builds import command_of
@@ -72,7 +73,10 @@ async def restored(url: str, folder: Path, *options: str) -> AsyncIterator[Async
 
 
 async def count_sound(url: str) -> int:
-    verified = await backup("verify", url)
+    """Verify beside an unrelated node. By default, the result goes to the nodes of `cute up`."""
+    with TemporaryDirectory() as folder:
+        async with leading(node_config(Path(folder))) as node:
+            verified = await backup("verify", url, "--server", node.config.http_url)
     assert verified["damages"] == []
     return verified["sound"]
 
@@ -123,7 +127,7 @@ async def test_backups_are_listed_verified_and_restored(
 async def test_point_in_time_restore_continues_an_empty_segment(
     url: str, said: Any, tmp_path: Path
 ) -> None:
-    async with restored(url, tmp_path / "new", "--until", "orders:15") as client:
+    async with restored(url, tmp_path / "new", "--until=orders:15", "--even-if-torn") as client:
         expected = said[1]["records"]
         assert await records_of(client, "orders") == expected["orders"][:15]
         # A stream that was compacted between the backups ends as in the first.
@@ -138,8 +142,7 @@ async def test_single_streams_are_restored(url: str, said: Any, node: Any) -> No
         for stream in (*idle_streams(said), "unused"):
             await backup("restore-stream", url, stream, "--server", node.config.http_url)
             found, expected = await records_of(client, stream), said[1]["records"][stream]
-            # The restored stream has new offsets, without the gaps that compaction left.
-            assert [row[1:] for row in found] == [row[1:] for row in expected]
+            assert found == expected
 
 
 @newest_in_sample
@@ -202,7 +205,7 @@ async def test_archive_restores_before_and_after_this_build_has_continued_it(
     assert continued["last_index"] > released["last_index"]
     for until_ms, expected in facts_of(f"archive-{version}"):
         async with restored(archive, tmp_path / str(until_ms), f"--until={until_ms}") as client:
-            assert await archives.facts(client) == expected
+            assert await archives.facts(client) == expected | {"tokens": []}  # revoked later
     async with restored(archive, tmp_path / "new") as client:
         assert await facts(client) == at_end
 
@@ -234,7 +237,7 @@ async def released_backup(*words: str) -> Any:
 async def test_newest_release_restores_a_backup_and_an_archive_of_this_build(
     start_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engine, "NEWEST_LEVEL", 8)
+    monkeypatch.setattr(levels, "NEWEST_LEVEL", BY_VERSION[NEWEST].level)
     node = await start_node()
     url = str(tmp_path / "backups")
     async with AsyncClient([node.config.http_url]) as client:
@@ -247,7 +250,7 @@ async def test_newest_release_restores_a_backup_and_an_archive_of_this_build(
     expected = await add_to(url, node, KEEP_ALL)
     times = [each["time"] for each in (await backup("ls", url))["backups"]]
     assert [each["time"] for each in (await released_backup("ls", url))["backups"]] == times
-    verified = await released_backup("verify", url)
+    verified = await released_backup("verify", url, "--server", node.config.http_url)
     assert (verified["sound"], verified["damages"]) == (len(times), [])
     site = Site("127.0.0.1", tmp_path / "new", command_of(BY_VERSION[NEWEST]))
     old = ProcessCluster(tmp_path, 1, sites={"n1": site})

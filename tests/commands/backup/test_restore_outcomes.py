@@ -57,7 +57,7 @@ def advice_in(printed: str) -> list[str]:
 async def test_trims_of_all_partitions_are_undone(site: Site, backup_after: int | None) -> None:
     async with site.following():
         await site.client.create_stream("pay", partitions=3)
-        for number, name in enumerate(("pay", "pay@1", "pay@2")):
+        for number, name in enumerate(("pay@0", "pay@1", "pay@2")):
             await site.client.produce(name, [*"abc"])
             await site.client.commit_offset("billing", name, 1)
             await site.client.trim(name, 2)
@@ -67,7 +67,7 @@ async def test_trims_of_all_partitions_are_undone(site: Site, backup_after: int 
             if number == backup_after:
                 await site.cute("create")
     assert "warning" not in await site.cute("restore-stream", "pay", "--as=back")
-    for name in ("back", "back@1", "back@2"):
+    for name in ("back@0", "back@1", "back@2"):
         assert await values_of(site, name) == [*"abcd"]
         assert await site.client.committed_offset("billing", name) == 1
     assert "nothing was changed" in await site.cute("restore-stream", "pay", "--as=back")
@@ -219,6 +219,20 @@ async def test_one_partition_is_restored_by_its_name(site: Site) -> None:
     await site.cute("restore-stream", "orders@1", "--as=deleted")
     assert [await values_of(site, name) for name in ("trimmed", "deleted")] == [["a"], ["b"]]
     assert "kept orders@1: 1 record" in await site.restore("--until-deleted=orders@1")
+
+
+async def test_first_partition_is_restored_by_its_name(site: Site) -> None:
+    async with site.following():
+        await site.client.create_stream("orders", partitions=2)
+        await site.client.produce("orders@0", "a")
+        await site.client.produce("orders@1", "b")
+        await site.client.delete_stream("orders")
+    with pytest.raises(AssertionError, match="use --as NAME"):
+        await site.cute("restore-stream", "orders@0")
+    await site.cute("restore-stream", "orders@0", "--as=first")
+    assert [each.name for each in await site.client.streams("first,orders")] == ["first"]
+    assert await values_of(site, "first") == ["a"]
+    assert "kept orders@0: 1 record" in await site.restore("--until-deleted=orders@0")
 
 
 # ---- settings that remove what is restored

@@ -4,25 +4,21 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, Gap, IdempotencyConflict, Record
 from cute_logger.client.internal import count_open_letters
-from cute_logger.commands.backup import restore_stream
-from cute_logger.commands.backup.restore_stream import (
-    BATCH_BYTES,
-    BATCH_RECORDS,
-    split_into_batches,
-)
+from cute_logger.commands.backup import restore_batches, restore_pieces
+from cute_logger.commands.backup.restore_batches import BATCH_BYTES, BATCH_RECORDS, BatchEncoder
+from cute_logger.replication.model.restores import SPAN_MAX
 from cute_logger.storage.batches.record import StoredRecord
 from support.archives import following, until_archived
 from support.command import cute, cute_here
 from support.dead_letters import fail_jobs, states
-from support.waiting import until
 
 from ...node.conftest import Node, leading, node_config
 
@@ -57,13 +53,13 @@ async def test_deleted_stream_is_restored_and_its_groups_resume(
 ) -> None:
     """The stream's first records were trimmed before the backup."""
     await client.create_stream("orders", {"retention.ms": "7d"}, partitions=2)
-    await client.create_index("orders", "by-key", "key")
+    await client.create_index("orders@0", "by-key", "key")
     record = Record("é", b"\xff", {"by": "me"}, 1_700_000_000_000)
-    await client.produce("orders", [*"abcdef", record, "h"])
+    await client.produce("orders@0", [*"abcdef", record, "h"])
     await client.produce("orders@1", ["x", "y"])
-    await client.trim("orders", 3)
+    await client.trim("orders@0", 3)
     for group, offset in (("billing", 6), ("slow", 0), ("ready", 8)):
-        await client.commit_offset(group, "orders", offset)
+        await client.commit_offset(group, "orders@0", offset)
     await client.commit_offset("billing", "orders@1", 1)
     await backup("create")
     await client.delete_stream("orders")
@@ -71,8 +67,9 @@ async def test_deleted_stream_is_restored_and_its_groups_resume(
 
     told = await backup("restore-stream", "orders")
     assert told["records"] == 7
-    found = [record async for record in client.read_iter("orders")]
+    found = [record async for record in client.read_iter("orders@0")]
     assert [each.value.decode() for each in found] == ["d", "e", "f", "é", "h"]
+    assert [each.offset for each in found] == [3, 4, 5, 6, 7]
     assert (found[3].key, found[3].headers, found[3].timestamp) == (
         b"\xff",
         {"by": "me"},
@@ -80,24 +77,61 @@ async def test_deleted_stream_is_restored_and_its_groups_resume(
     )
     there = await client.stream("orders")
     assert (there.config["retention.ms"], len(there.partitions)) == (604_800_000, 2)
-    assert [index.name for index in await client.indexes("orders")] == ["by-key"]
+    assert [index.name for index in await client.indexes("orders@0")] == ["by-key"]
     offsets = {
         (group.name, each.stream): (each.offset, each.lease)
         for group in await client.groups()
         for each in group.streams
     }
     assert offsets == {
-        ("billing", "orders"): (3, None),
+        ("billing", "orders@0"): (6, None),
         ("billing", "orders@1"): (1, None),
-        ("slow", "orders"): (0, None),
-        ("ready", "orders"): (5, None),
+        ("slow", "orders@0"): (0, None),
+        ("ready", "orders@0"): (8, None),
     }
 
+    with pytest.raises(Gap):
+        async with client.consume("orders@0", group="slow") as orders:
+            await anext(orders)
+
     # Typed again it changes nothing, though a group has gone on.
-    await client.commit_offset("billing", "orders", 4)
+    await client.commit_offset("billing", "orders@0", 7)
     assert (await backup("restore-stream", "orders"))["records"] == 7
-    assert await client.committed_offset("billing", "orders") == 4
-    assert (await client.stream("orders")).high_watermark == 5
+    assert await client.committed_offset("billing", "orders@0") == 7
+    assert (await client.stream("orders")).high_watermark == 8
+
+
+async def test_retry_from_before_the_deletion_gets_its_receipt(client: AsyncClient, backup) -> None:
+    """The second retry goes to a partition that was added after its original."""
+    await client.create_stream("orders")
+    first = await client.produce("orders", "a", idempotency_key="first")
+    await client.produce("orders@0", "b", idempotency_key="moved")
+    await client.alter_stream("orders", partitions=2)
+    await backup("create")
+    await client.delete_stream("orders")
+    await backup("restore-stream", "orders")
+    again = await client.produce("orders@0", "a", idempotency_key="first")
+    assert (again.duplicate, again.first_offset, again.timestamp) == (True, 0, first.timestamp)
+    assert again.stream_id != first.stream_id
+    moved = await client.produce("orders@1", "b", idempotency_key="moved")
+    assert (moved.duplicate, moved.stream, moved.first_offset) == (True, "orders@0", 1)
+    with pytest.raises(IdempotencyConflict):
+        await client.produce("orders@0", "other", idempotency_key="first")
+
+
+async def test_delayed_job_keeps_its_time(node: Node, client: AsyncClient, backup) -> None:
+    await client.create_stream("mails")
+    due_ms = time.time_ns() // 1_000_000 + 3_600_000
+    await client.produce("mails", Record("later", headers={"cute-not-before": str(due_ms)}))
+    await client.produce("mails", "now")
+    assert len((await work(node, take=5))["jobs"]) == 1
+    await backup("create")
+    await client.delete_stream("mails")
+    await backup("restore-stream", "mails")
+    (job,) = (await work(node, take=5))["jobs"]
+    assert (job["record"]["value"], job["attempt"]) == ("now", 1)
+    queue = node.replica._engine.machine.groups.jobs.find("mailers", "mails")
+    assert queue.open[0].free_at > queue.open[1].free_at + 3_000_000
 
 
 async def test_workers_repeat_no_job_after_a_stream_restore(
@@ -117,17 +151,24 @@ async def test_workers_repeat_no_job_after_a_stream_restore(
 async def test_trimmed_records_are_restored_under_another_name(client: AsyncClient, backup) -> None:
     await client.create_stream("orders")
     await client.produce("orders", [*"abcdef"])
+    await client.produce("orders", "g", idempotency_key="not-trimmed")
     await client.commit_offset("billing", "orders", 1)
+    await client.commit_offset("ahead", "orders", 5)
     await backup("create")
     await client.trim("orders", 3)
     await backup("create")
     assert "--as NAME" in await backup("restore-stream", "orders", code=2)
     told = await backup("restore-stream", "orders", "--as", "trimmed")
     assert [record.value async for record in client.read_iter("trimmed")] == [b"a", b"b", b"c"]
-    assert told["groups"] == [{"group": "billing", "stream": "trimmed", "offset": 1, "open": []}]
+    assert told["groups"] == [
+        {"group": "ahead", "stream": "trimmed", "offset": 3, "open": []},
+        {"group": "billing", "stream": "trimmed", "offset": 1, "open": []},
+    ]
+    assert await client.committed_offset("ahead", "trimmed") == 3
+    assert not (await client.produce("trimmed", "g", idempotency_key="not-trimmed")).duplicate
 
 
-async def test_dead_letters_keep_their_marks_at_their_new_offsets(
+async def test_dead_letters_keep_their_marks(
     node: Node, client: AsyncClient, backup, tmp_path: Path
 ) -> None:
     location, server = tmp_path / "backups", {"CUTE_SERVER": node.config.http_url}
@@ -147,19 +188,19 @@ async def test_dead_letters_keep_their_marks_at_their_new_offsets(
     await client.delete_stream("dead")
     done = await cute_here("backup", "restore-stream", str(location), "dead", **server)
     assert "open dead letters in dead: 1, including any that were resent" in done.stderr
-    assert await states(client) == {0: "resent", 1: "open", 2: "dismissed"}
+    assert await states(client) == {3: "resent", 4: "open", 5: "dismissed"}
 
 
-async def test_marks_in_later_batches_stay_with_their_letters(
+async def test_marks_in_later_pieces_stay_with_their_letters(
     client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await fail_jobs(client, *"abc")
-    await client.dismiss("dead", [2])
+    await client.dismiss("dead", [0, 2])
     await backup("create")
     await client.delete_stream("dead")
-    monkeypatch.setattr(restore_stream, "BATCH_RECORDS", 2)
+    monkeypatch.setattr(restore_pieces, "PIECE_ROWS", 1)
     await backup("restore-stream", "dead")
-    assert await states(client) == {0: "open", 1: "open", 2: "dismissed"}
+    assert await states(client) == {0: "dismissed", 1: "open", 2: "dismissed"}
 
 
 async def test_restored_letters_without_any_mark_are_counted_as_open(
@@ -199,6 +240,18 @@ async def test_trimmed_partition_is_restored(client: AsyncClient, backup) -> Non
     assert [record.value async for record in client.read_iter("trimmed@1")] == [b"x", b"y"]
 
 
+def split_into_batches(records: list[StoredRecord]) -> list[list[StoredRecord]]:
+    rounds = restore_batches.split_into_rounds((0, record) for record in records)
+    return [batch.records for batches in rounds for batch in batches]
+
+
+def test_restore_holds_a_bounded_size_for_all_partitions() -> None:
+    value = bytes(BATCH_BYTES // 2)
+    records = ((n, StoredRecord(0, 0, None, value, {})) for n in range(100))
+    sizes = [len(batches) for batches in restore_batches.split_into_rounds(records)]
+    assert sizes == [32, 32, 32, 4]
+
+
 def test_restore_batches_fit_the_body_limit() -> None:
     """Nodes refuse larger bodies, so a large record is sent alone, and headers count too."""
     sizes = [10, BATCH_BYTES // 2, 10, 8 * BATCH_BYTES, 10]
@@ -212,6 +265,19 @@ def test_restore_batches_fit_the_record_limit() -> None:
     assert [len(batch) for batch in split_into_batches(records)] == [BATCH_RECORDS, 1]
 
 
+def test_batches_cover_holes_that_no_single_batch_can() -> None:
+    offsets = [5, 6, 9, 3 * SPAN_MAX, 3 * SPAN_MAX + 2]
+    encoder = BatchEncoder(0, 2, 0)
+    batches = [
+        *encoder.encode([StoredRecord(offset, 0, None, b"", {}) for offset in offsets]),
+        *encoder.skip_to(5 * SPAN_MAX),
+    ]
+    ends = [each.base_offset + each.span for each in batches]
+    assert [each.base_offset for each in batches] == [2, *ends[:-1]]
+    assert (ends[-1], sum(each.count for each in batches)) == (5 * SPAN_MAX, 5)
+    assert max(each.span for each in batches) == SPAN_MAX
+
+
 async def test_as_many_other_records_do_not_pass_for_a_finished_restore(
     node: Node, client: AsyncClient, backup, tmp_path: Path
 ) -> None:
@@ -222,45 +288,6 @@ async def test_as_many_other_records_do_not_pass_for_a_finished_restore(
     words = ("backup", "restore-stream", str(tmp_path / "backups"), "orders")
     done = await cute_here(*words, CUTE_SERVER=node.config.http_url)
     assert (done.code, "with other records" in done.stderr) == (1, True)
-
-
-async def test_lease_is_renewed_during_a_restore_and_released_after_its_failure(
-    client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A consumer that got the lease meanwhile would process the records again."""
-    await client.produce("orders", "a", create=True)
-    await client.commit_offset("billing", "orders", 1)
-    await backup("create")
-    await client.delete_stream("orders")
-    lease, acquired = AsyncClient.lease, []
-
-    async def note_lease(restoring: AsyncClient, *names: str, member: str, ttl_ms: int):
-        acquired.append(names)
-        return await lease(restoring, *names, member=member, ttl_ms=300_000)
-
-    async def fail_after_renewals(*_: Any, **__: Any) -> None:
-        await until(lambda: acquired.count(("billing", "orders")) >= 3)
-        raise OSError("broken off")
-
-    monkeypatch.setattr(restore_stream, "LEASE_S", 0.03)
-    with (
-        mock.patch.multiple(AsyncClient, lease=note_lease, produce=fail_after_renewals),
-        pytest.raises(AssertionError, match="broken off"),
-    ):
-        await backup("restore-stream", "orders")
-    await client.lease("billing", "orders")
-
-
-@pytest.mark.parametrize(("policy", "key"), [("delete", None), ("compact", "k")])
-async def test_settings_that_accept_the_records_are_never_relaxed(
-    client: AsyncClient, backup, policy: str, key: str | None
-) -> None:
-    await client.create_stream("orders", {"cleanup.policy": policy})
-    await client.produce("orders", "a", key=key)
-    await backup("create")
-    await client.delete_stream("orders")
-    with mock.patch.object(AsyncClient, "alter_stream", side_effect=OSError("altered")):
-        assert (await backup("restore-stream", "orders"))["records"] == 1
 
 
 async def test_restore_does_not_touch_a_stream_with_other_records(
@@ -335,84 +362,28 @@ async def test_finished_restore_reports_groups_without_moving_them(
 ) -> None:
     """One consumer has resumed; another was rewound to rebuild its state."""
     await client.create_stream("orders", partitions=2)
-    await client.produce("orders", [*"abcd"])
+    await client.produce("orders@0", [*"abcd"])
     for group in ("billing", "table"):
-        await client.commit_offset(group, "orders", 2)
+        await client.commit_offset(group, "orders@0", 2)
     await client.commit_offset("billing", "orders@1", 0)
     await backup("create")
     await client.delete_stream("orders")
     await backup("restore-stream", "orders")
-    assert await client.committed_offset("table", "orders") == 2
-    await client.commit_offset("table", "orders", (await client.stream("orders")).log_start_offset)
-    await client.commit_offset("billing", "orders", 3)
-    for name in ("orders", "orders@1"):
+    assert await client.committed_offset("table", "orders@0") == 2
+    await client.commit_offset(
+        "table", "orders@0", (await client.stream("orders")).log_start_offset
+    )
+    await client.commit_offset("billing", "orders@0", 3)
+    for name in ("orders@0", "orders@1"):
         await client.lease("billing", name)
 
     words = ("backup", "restore-stream", str(tmp_path / "backups"), "orders")
     done = await cute_here(*words, CUTE_SERVER=node.config.http_url)
     assert done.code == 0, done.stderr
-    for told in (b"nothing was changed", b"billing\torders\t3\t1\n", b"table\torders\t0\t4\n"):
+    for told in (b"nothing was changed", b"billing\torders@0\t3\t1\n", b"table\torders@0\t0\t4\n"):
         assert told in done.stdout
     async with client.consume("orders", group="table") as orders:
         assert (await anext(orders)).value == b"a"
-
-
-async def test_interrupted_restore_resumes(
-    client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The restore is interrupted among the records,
-    then again before it sets the group's offset."""
-    await client.create_stream("orders")
-    await client.produce("orders", [*"abcde"])
-    await client.commit_offset("billing", "orders", 4)
-    await backup("create")
-    await client.delete_stream("orders")
-    monkeypatch.setattr(restore_stream, "BATCH_RECORDS", 2)
-    sent = restore_stream._to_client_record
-
-    def sent_until_c(record: StoredRecord) -> Record:
-        if record.value == b"c":
-            raise OSError("broken off")
-        return sent(record)
-
-    for patch in (
-        mock.patch.object(restore_stream, "_to_client_record", sent_until_c),
-        mock.patch.object(
-            restore_stream.StreamRestorer, "_commit_progress", side_effect=OSError("broken off")
-        ),
-    ):
-        with patch, pytest.raises(AssertionError, match="broken off"):
-            await backup("restore-stream", "orders")
-    assert (await backup("restore-stream", "orders"))["groups"][0]["offset"] == 4
-    assert await client.committed_offset("billing", "orders") == 4
-    assert (await client.stream("orders")).high_watermark == 5
-
-
-def interrupted_at(value: bytes) -> Any:
-    """Return a patch by which a restore fails before it appends the batch that has `value`."""
-    convert = restore_stream._to_client_record
-
-    def convert_or_fail(record: StoredRecord) -> Record:
-        if record.value == value:
-            raise OSError("broken off")
-        return convert(record)
-
-    return mock.patch.object(restore_stream, "_to_client_record", convert_or_fail)
-
-
-@pytest.mark.parametrize("missing", [b"c", b"e"])
-async def test_interrupted_restore_without_a_group_resumes(
-    client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch, missing: bytes
-) -> None:
-    """If a group lacks its offset, a rerun sends all records in any case."""
-    await client.produce("orders", [*"abcde"], create=True)
-    await backup("create")
-    await client.delete_stream("orders")
-    monkeypatch.setattr(restore_stream, "BATCH_RECORDS", 2)
-    with interrupted_at(missing), pytest.raises(AssertionError, match="broken off"):
-        await backup("restore-stream", "orders")
-    assert (await backup("restore-stream", "orders"))["records"] == 5
-    assert b"".join(record.value for record in await client.read("orders")) == b"abcde"
 
 
 REFUSING = {
@@ -421,24 +392,17 @@ REFUSING = {
 }
 
 
-@pytest.mark.parametrize("is_interrupted", [False, True])
 @pytest.mark.parametrize("case", REFUSING)
 async def test_records_that_the_later_settings_refuse_are_restored(
-    client: AsyncClient, backup, case: str, is_interrupted: bool
+    client: AsyncClient, backup, case: str
 ) -> None:
     first, later, value = REFUSING[case]
     await client.create_stream("orders", first, partitions=2)
-    await client.produce("orders", "a", key="k")
+    await client.produce("orders@0", "a", key="k")
     await client.produce("orders@1", value)
     config = (await client.alter_stream("orders", later)).config
     await backup("create")
     await client.delete_stream("orders")
-    if is_interrupted:  # after the last append
-        broken = mock.patch.object(
-            restore_stream, "RestoredPartition", side_effect=[None, OSError("broken")]
-        )
-        with broken, pytest.raises(AssertionError, match="broken"):
-            await backup("restore-stream", "orders")
     assert (await backup("restore-stream", "orders"))["records"] == 2
     assert [each.value for each in await client.read("orders@1")] == [value]
     assert (await client.stream("orders")).config == config
@@ -448,7 +412,23 @@ async def test_records_that_the_later_settings_refuse_are_restored(
     assert (await client.stream("orders")).config == altered
 
 
-async def test_groups_on_a_matching_pattern_are_named(
+async def test_record_above_another_clusters_size_limit_is_restored(
+    client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    value = bytes(9 << 20)
+    await client.create_stream("orders", {"max.message.bytes": "10MiB"})
+    await client.produce("orders", value)
+    await client.alter_stream("orders", {"max.message.bytes": 100})
+    await backup("create")
+    async with (
+        leading(node_config(tmp_path / "other")) as other,
+        AsyncClient([other.config.http_url]) as its,
+    ):
+        await backup("restore-stream", "orders", "--server", other.config.http_url)
+        assert [each.value for each in await its.read("orders")] == [value]
+
+
+async def test_group_on_a_matching_pattern_needs_the_option(
     node: Node, client: AsyncClient, backup, tmp_path: Path
 ) -> None:
     receipt = await client.produce("orders-1", [*"abc"], create=True)
@@ -457,9 +437,31 @@ async def test_groups_on_a_matching_pattern_are_named(
     await backup("create")
     await client.delete_stream("orders-1")
     assert (await backup("restore-stream", "orders-1", "--as", "old"))["pattern_groups"] == []
+
+    refusal = await backup("restore-stream", "orders-1", code=1)
+    assert "billing (@orders-*)\n--even-if-repeated" in refusal
+    machine = node.replica._engine.machine
+    assert ("orders-1" in machine.streams, machine.restores.by_name) == (False, {})
+
     words = ("backup", "restore-stream", str(tmp_path / "backups"), "orders-1", "--json")
-    done = await cute_here(*words, CUTE_SERVER=node.config.http_url)
+    done = await cute_here(*words, "--even-if-repeated", CUTE_SERVER=node.config.http_url)
     assert "warning: group billing reads orders-*" in done.stderr
     assert "shipping" not in done.stderr
     named = json.loads(done.stdout)["pattern_groups"]
     assert named == [{"group": "billing", "stream": "@orders-*"}]
+    assert (await backup("restore-stream", "orders-1"))["records"] == 3, "a repeat changes nothing"
+
+
+async def test_backup_warns_that_it_lacks_later_commits(
+    node: Node, client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    await client.produce("orders", [*"ab"], create=True)
+    await client.commit_offset("billing", "orders", 1)
+    made = await backup("create")
+    await client.commit_offset("billing", "orders", 2)
+    await client.delete_stream("orders")
+    words = ("backup", "restore-stream", str(tmp_path / "backups"), "orders")
+    done = await cute_here(*words, CUTE_SERVER=node.config.http_url)
+    assert "later commits are missing, so records may be delivered again to billing" in done.stderr
+    exact = "--as=then", f"--until={made['time']}"
+    assert (await cute_here(*words, *exact, CUTE_SERVER=node.config.http_url)).stderr == ""

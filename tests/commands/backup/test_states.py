@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -114,6 +115,24 @@ async def test_roll_forward_restores_the_keys_of_each_stream(
     async with site.restored("--until=orders:3") as restored:
         assert all(await append_keys(restored, "a", "b", "c"))
         assert not any(await append_keys(restored, "d"))
+
+
+async def test_backups_and_roll_forward_keep_retries_across_added_partitions(site: Site) -> None:
+    log = site.client
+    await log.create_stream("prices", {"cleanup.policy": "compact"})
+    await site.cute("create")
+    await log.alter_stream("prices", {"cleanup.policy": "delete"})
+    await log.produce("prices", "a", key="k", idempotency_key="before")
+    await log.alter_stream("prices", partitions=2)
+    await log.produce("prices@0", "b", key="k", idempotency_key="after")
+    await log.produce("prices@1", "c", key="k")
+    await log.produce("prices@1", "d", key="k")
+    await site.cute("create")
+    for options in (("--until=prices@1:1", "--no-archive"), ()):
+        async with site.restored(*options) as restored:
+            produce = partial(restored.client.produce, "prices@1", key="k")
+            assert (await produce("a", idempotency_key="before")).duplicate
+            assert not (await produce("b", idempotency_key="after")).duplicate
 
 
 async def test_large_checkpoint_is_reused_only_if_intact(

@@ -51,10 +51,10 @@ class MemoryLog:
         self.values += values
         acknowledged(self.failure)
 
-    async def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes], None]:
+    async def read(self, stream: str, count: int) -> AsyncGenerator[Sequence[bytes]]:
         yield self.values[:count]
 
-    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes], None]:
+    async def follow(self, stream: str) -> AsyncGenerator[Sequence[bytes]]:
         seen = 0
         while True:
             if seen < len(self.values):

@@ -13,22 +13,11 @@ from confluent_kafka import Consumer
 
 from cute_logger.client import AsyncClient, Client
 from cute_logger.commands.cli import changes
+from cute_logger.replication import levels
 from support.terminal import seen
 from support.waiting import until
 
 pytestmark = pytest.mark.slow
-
-ALWAYS = (
-    "cannot be undone",
-    "keys move",
-    "`get`",
-    "idempotency key",
-    "auto.offset.reset=latest",
-    "next metadata refresh",
-    "metadata.max.age.ms",
-    "event streams",
-    "old number of partitions",
-)
 
 
 async def count(client: AsyncClient) -> int:
@@ -51,15 +40,59 @@ async def test_without_a_terminal_the_change_needs_yes(client, shell) -> None:
     assert await count(client) == 1
 
     done = await shell(f"{line} --yes --json")
-    assert json.loads(done.stdout)["partitions"] == ["orders", "orders@1", "orders@2"]
+    assert json.loads(done.stdout)["partitions"] == ["orders@0", "orders@1", "orders@2"]
     for each in (unasked, preview, done):
-        assert [words for words in ALWAYS if words not in each.stderr] == []
-        assert not re.search("compacted|index|group|could not check", each.stderr)
+        assert re.findall("warning: orders: (.*)", each.stderr) == [
+            "adding partitions cannot be undone"
+        ]
+        assert "could not check" not in each.stderr
 
     repeated = await shell(f"{line} --json")
     assert (repeated.code, repeated.stdout) == (0, done.stdout)
     assert repeated.stderr == "orders: no change\n"
     assert await effects(shell, 3) is None
+
+
+@pytest.mark.parametrize(
+    ("partitions", "has_records", "expected"),
+    [
+        (1, True, ["keys move", "calls with"]),
+        (2, True, ["keys move", "programs that"]),
+        (2, False, ["programs that"]),
+    ],
+)
+async def test_preview_names_only_what_applies(
+    client, shell, partitions, has_records, expected
+) -> None:
+    await client.create_stream("orders", partitions=partitions)
+    if has_records:
+        await client.produce("orders", "a")
+    text = (await shell("stream alter orders --partitions 3 --dry-run")).stderr
+    assert re.findall(r"warning: orders: (\w+ \w+)", text) == ["adding partitions", *expected]
+
+
+async def test_preview_warns_of_an_unfinished_upgrade(client, shell, monkeypatch) -> None:
+    await client.create_stream("orders")
+    await client.create_index("orders", "by-key", "key")
+    assert (await effects(shell, 2))["missing_indexes"] == []
+    monkeypatch.setattr(levels, "ADDED_PARTITIONS", levels.NEWEST_LEVEL + 1)
+    text = (await shell("stream alter orders --partitions 2 --dry-run")).stderr
+    assert "upgrade is not finished" in text
+    assert "lack the index by-key" in text
+
+
+@pytest.mark.parametrize("option", ["--yes", "--dry-run"])
+@pytest.mark.parametrize(
+    ("old", "new"), [("compact", "compact"), ("delete", "compact"), ("compact", "delete")]
+)
+async def test_compacted_stream_with_records_is_refused(client, shell, option, old, new) -> None:
+    await client.create_stream("orders", {"cleanup.policy": old}, partitions=2)
+    await client.produce("orders@1", "a", key="k")
+    before = await client.streams()
+    done = await shell(f"stream alter orders --partitions 3 --config cleanup.policy={new} {option}")
+    assert (done.code, done.stdout) == (1, b"")
+    assert "topics.md#copying-to-another-number-of-partitions" in done.stderr
+    assert await client.streams() == before
 
 
 async def test_question_follows_the_warnings(client, shell, monkeypatch) -> None:
@@ -96,9 +129,9 @@ async def test_preview_names_the_groups_that_read_some_partitions(client, shell)
     for name in ("orders", "orders@1", "orders@2"):
         await client.produce(name, "a")
     positions = {
-        "first": ["orders"],
+        "first": ["orders@0"],
         "some": ["orders@1", "orders@2"],
-        "all-with-records": ["orders", "orders@1", "orders@2"],
+        "all-with-records": ["orders@0", "orders@1", "orders@2"],
         "whole-log": ["@orders"],
         "wildcard": ["@ord*"],
         "pinned-log": ["@orders@0,orders@1,orders@2"],
@@ -108,9 +141,9 @@ async def test_preview_names_the_groups_that_read_some_partitions(client, shell)
         for stream in streams:
             await client.commit_offset(group, stream, 0)
     assert (await effects(shell, 6))["partial_groups"] == {
-        "first": ["orders"],
+        "first": ["orders@0"],
         "some": ["orders@1", "orders@2"],
-        "pinned-log": ["orders", "orders@1", "orders@2"],
+        "pinned-log": ["orders@0", "orders@1", "orders@2"],
     }
     text = (await shell("stream alter orders --partitions 6 --dry-run")).stderr
     assert "group first has read only orders@0:" in text
@@ -135,15 +168,14 @@ async def test_preview_names_the_groups_of_a_plain_stream(client, shell, url) ->
     finally:
         await asyncio.to_thread(consumer.close)
     assert (found["partial_groups"], found["kafka_groups"]) == ({"billing": ["orders"]}, ["java"])
-    assert "check the setting of java" in text
+    assert "the Kafka consumers of java notice" in text
 
 
 async def test_advised_commands_give_the_new_partitions_their_indexes(client, shell) -> None:
     await client.create_stream("orders", {"cleanup.policy": "compact"}, partitions=2)
-    await client.create_index("orders", "tags", "value:/tags/*")
+    await client.create_index("orders@0", "tags", "value:/tags/*")
     await client.create_index("orders@1", "by-key", "key", kind="bloom")
     done = await shell("stream alter orders --partitions 3 --yes")
-    assert "it is compacted" in done.stderr
     assert done.stderr.count("cute index create") == 2, "only a terminal gets them again"
     assert await client.indexes("orders@2") == []
     for line in re.findall("run: cute (.*)", done.stderr):
@@ -156,9 +188,9 @@ async def test_terminal_ends_with_the_index_commands_in_whole_words(
     client, shell, url, monkeypatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "50")
-    await client.create_stream("orders")
-    await client.create_index("orders", "tags", "value:/all my tags/*")
-    words = "stream", "alter", "orders", "--partitions", "2", "--yes", "--server", url
+    await client.create_stream("orders", partitions=2)
+    await client.create_index("orders@1", "tags", "value:/all my tags/*")
+    words = "stream", "alter", "orders", "--partitions", "3", "--yes", "--server", url
     text = await asyncio.to_thread(seen, *words)
     before, _, advice = text.rpartition("to index the new partitions, run:\n")
     assert "retention.ms" in before
@@ -166,7 +198,7 @@ async def test_terminal_ends_with_the_index_commands_in_whole_words(
     assert max(map(len, advice.splitlines())) <= 50
     program, *arguments = shlex.split(advice.replace("\\\n", ""))
     assert (program, (await shell(shlex.join(arguments))).code) == ("cute", 0)
-    assert [each.on for each in await client.indexes("orders@1")] == ["value:/all my tags/*"]
+    assert [each.on for each in await client.indexes("orders@2")] == ["value:/all my tags/*"]
 
 
 async def test_settings_are_previewed_and_changed_with_the_partitions(client, shell) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.commands.cli.transfer.fields import FieldExtractor
+from cute_logger.common import moments
 from support.command import cute, cute_here
 
 pytestmark = pytest.mark.slow
@@ -89,6 +90,45 @@ async def test_import_hint_suggests_key_and_time_fields(url: str) -> None:
         told = json.loads(cut.stdout)
         appended = (await log.stream("s")).high_watermark - 2
         assert told["count"] <= appended <= told["count"] + told.get("unknown", 0)
+
+
+@pytest.mark.parametrize(("key_field", "time_field"), [("id", "at"), ("id", None), (None, "at")])
+def test_checked_rows_get_the_same_records(key_field, time_field, capsys) -> None:
+    values = [("cü", NOON), ("", "1/31/2026 1:00 PM"), ("x" * 70_000, "2026-01-31"), (None, NOON)]
+    rows = [*enumerate((json.dumps({"id": key, "at": at}).encode() for key, at in values), 1)]
+    direct, checked = (FieldExtractor(key_field, time_field, is_rows=True) for _ in range(2))
+    expected = [direct.record_of(row, number) for number, row in rows]
+    notes = capsys.readouterr().err
+    with checked.checking_rows() as check:
+        for number, row in rows:
+            check(row, number)
+        assert [checked.record_of(row, number) for number, row in rows] == expected
+    assert capsys.readouterr().err == notes
+
+
+@pytest.mark.parametrize(
+    "at",
+    [
+        *("2026-01-31T12:00:00Z", "2026-01-31 12:00", "2026-01-31T13:00+01:00", "31.01.2026 12:00"),
+        *("1/31/2026 1:00 PM", "31 Jan 2026 12:00", "Sat Jan 31 12:00:00 UTC 2026"),
+    ],
+)
+def test_time_of_a_row_is_parsed_once(at: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    parsed = []
+
+    class Counted(datetime):
+        @classmethod
+        def fromisoformat(cls, text: str) -> datetime:
+            parsed.append(text)
+            return datetime.fromisoformat(text)
+
+    fields, row = FieldExtractor(None, "at", is_rows=True), json.dumps({"at": at}).encode()
+    with fields.checking_rows() as check:
+        check(row, 1)  # its notes may cost more
+        monkeypatch.setattr(moments, "datetime", Counted)
+        check(row, 2)
+        assert fields.record_of(row, 1) == fields.record_of(row, 2)
+    assert len(parsed) == 1
 
 
 def days_of(*dates: str, **options: str) -> list[str]:

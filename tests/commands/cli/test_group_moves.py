@@ -8,14 +8,14 @@ from functools import partial
 
 import pytest
 
-from cute_logger.client import AsyncClient, LeaseLost, OutcomeUnknown, Record, partitions
+from cute_logger.client import AsyncClient, LeaseLost, OutcomeUnknown, Record
 from cute_logger.commands.admin.calls import IN_FLIGHT, apply_each
 from cute_logger.commands.admin.group_moves import apply_move, plan_move_to_time
 from support.command import cute_here
 
 pytestmark = pytest.mark.slow
 
-BEFORE = {"clicks": 3, "clicks@1": 2, "stock": 1}
+BEFORE = {"clicks@0": 3, "clicks@1": 2, "stock": 1}
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ async def offsets(log: AsyncClient, name: str = "g") -> dict[str, int | None]:
 
 async def test_whole_group_moves_as_previewed(log, group) -> None:
     preview = await group("commit", "g", "-1h", "--all", "--dry-run")
-    assert preview.stdout == b"g\tclicks\t3\t1\t2\ng\tclicks@1\t2\t1\t2\ng\tstock\t1\t1\t2\n"
+    assert preview.stdout == b"g\tclicks@0\t3\t1\t2\ng\tclicks@1\t2\t1\t2\ng\tstock\t1\t1\t2\n"
     assert "only some partitions of clicks" in preview.stderr
     assert await offsets(log) == BEFORE
     moved = await group("commit", "g", "-1h", "--all")
@@ -54,17 +54,17 @@ async def test_named_stream_covers_partitions_without_a_commit(log, group, posit
     preview = await group("commit", "g", "clicks", position, "--all", "--dry-run")
     assert preview.stderr == "cute: g would skip 1 unread record of clicks@1\n"
     await group("commit", "g", "clicks", position, "--all")
-    assert await offsets(log) == {"clicks": 3, "clicks@1": 3, "clicks@2": 0, "stock": 1}
+    assert await offsets(log) == {"clicks@0": 3, "clicks@1": 3, "clicks@2": 0, "stock": 1}
 
 
 async def test_positions_on_patterns_and_in_trimmed_streams_move_too(log, group) -> None:
     await log.commit_offset("g", "@clicks,stock", 0)
-    await log.trim("stock", 2)
+    await log.trim("stock", 1)
     for position in ("latest", "-1h", "earliest"):
         moved = json.loads((await group("commit", "g", position, "--all", "--json")).stdout)
         printed = [(each["offset"], each["lag"]) for each in moved["positions"]]
         assert printed == [(each.offset, each.lag) for each in (await log.group("g")).streams]
-    assert await offsets(log) == {"@clicks,stock": 0, "clicks": 0, "clicks@1": 0, "stock": 2}
+    assert await offsets(log) == {"@clicks,stock": 0, "clicks@0": 0, "clicks@1": 0, "stock": 1}
 
 
 async def test_one_lease_or_job_prevents_every_commit(log, group) -> None:
@@ -89,14 +89,14 @@ async def test_failed_commit_is_named(log, group, monkeypatch, error, code, text
     commit = AsyncClient.commit_offset
 
     async def fail_in_stock(client, name, stream, *args, **options):
-        if stream == "stock":
+        if stream == "stock@0":
             raise error("injected")
         return await commit(client, name, stream, *args, **options)
 
     monkeypatch.setattr(AsyncClient, "commit_offset", fail_in_stock)
     done = await group("commit", "g", "earliest", "--all")
     assert (done.code, f"stock {text} moved" in done.stderr) == (code, True)
-    assert await offsets(log) == {"clicks": 0, "clicks@1": 0, "stock": 1}
+    assert await offsets(log) == {"clicks@0": 0, "clicks@1": 0, "stock": 1}
 
 
 async def test_outage_ends_a_change_of_many_streams() -> None:
@@ -130,34 +130,10 @@ async def test_commit_reports_that_its_check_timed_out(log, group, monkeypatch) 
     assert await offsets(log) == BEFORE | {"stock": 3}
 
 
-async def test_commit_in_the_first_partition_points_to_all(log, group) -> None:
-    partitions._silenced_streams.clear()
-    assert "--all" in (await group("commit", "g", "clicks", "0")).stderr
-    assert await offsets(log) == BEFORE | {"clicks": 0}
-
-
-@pytest.mark.parametrize("position", ["earliest", "-1"])
-async def test_preview_in_the_first_partition_has_one_note(log, group, caplog, position) -> None:
-    partitions._silenced_streams.clear()
-    preview = await group("commit", "g", "clicks", position, "--dry-run")
-    assert "only some partitions of clicks" in preview.stderr
-    assert "uses only the first" not in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("line", "advice"),
-    [
-        ("group commit g clicks earliest", "add --all"),
-        ("produce clicks --value v", "use --by-key"),
-    ],
-)
-async def test_command_replaces_the_advice_for_python(log, shell, caplog, line, advice) -> None:
-    partitions._silenced_streams.clear()
-    done = await shell(line)
-    (note,) = [each for each in done.stderr.splitlines() if "uses only the first" in each]
-    assert note.startswith("cute: clicks has 3 partitions")
-    assert note.endswith(advice)
-    assert "uses only the first" not in caplog.text
+async def test_commit_in_the_first_partition_moves_only_that(log, group) -> None:
+    for position in "0", "earliest":
+        assert (await group("commit", "g", "clicks@0", position)).stderr == ""
+        assert await offsets(log) == BEFORE | {"clicks@0": 0}
 
 
 async def test_invalid_moves_change_nothing(log, group) -> None:

@@ -22,11 +22,11 @@ async def test_records_are_found_by_value_and_key(url: str) -> None:
     assert listed.stdout.startswith(b"n\tbtree\tvalue:/n\t")
     found = await cute_here("search", "s", "n", "--eq", "3", "--format", "json", *server)
     assert [json.loads(line)["offset"] for line in found.stdout.splitlines()] == [1, 2]
-    assert found.stderr == "these records have the number 3 (for text, use --text) in value:/n\n"
+    assert not found.stderr
     found = await cute_here("search", "s", "n", "--ge", "0", "--desc", "--max", "1", *server)
     assert found.stdout == b'{"n": 5}\n'
     found = await cute_here("search", "s", "n", "--eq", "7", *server)
-    assert found.stderr == "no record has the number 7 (for text, use --text) in value:/n\n"
+    assert found.stderr == "no record has 7 in value:/n\n"
     found = await cute_here("search", "s", "n", "--eq", "3", "--text", *server)
     assert (found.stdout, found.stderr) == (b"", 'no record has the text "3" in value:/n\n')
     taken = await cute_here("index", "create", "s", "n", "key", *server)
@@ -69,8 +69,8 @@ async def test_records_are_found_by_query_and_time(url: str) -> None:
     await cute_here("index", "create", "s", "code", "value:/code", *server)
     await cute_here("index", "create", "s", "tag", "header:tags[]", *server)
     for words, offsets in {
-        "code=500,503 tag=mail": [0, 2],
-        "code=500,503 and tag=mail --from -10m": [2],
+        "code=500,503 tag=mail": [0, 1, 2],
+        "code=500,503 and tag=mail --from -10m": [1, 2],
         'code="500" OR tag=shop or tag=x=1 --desc --max 2': [3, 2],
         'tag="a,b",shop': [0, 3],
         "tag=a,b or code=500 --text": [0, 1],
@@ -80,14 +80,8 @@ async def test_records_are_found_by_query_and_time(url: str) -> None:
         found = await cute_here("search", "s", *words.split(), "--json", *server)
         assert [json.loads(line)["offset"] for line in found.stdout.splitlines()] == offsets, words
     found = await cute_here("search", "s", "code=7,x", "tag=7", *server)
-    assert found.stderr == (
-        'no record has the number 7 (for text, use --text) or "x" in value:/code,'
-        ' and "7" in header:tags[]\n'
-    )
-    found = await cute_here("search", "s", "code=500", *server)
-    assert (
-        found.stderr == "these records have the number 500 (for text, use --text) in value:/code\n"
-    )
+    assert found.stderr == 'no record has 7 or "x" in value:/code, and "7" in header:tags[]\n'
+    assert not (await cute_here("search", "s", "code=500", *server)).stderr
     assert not (await cute_here("search", "s", "code=500", "--text", *server)).stderr
     assert (await cute_here("search", "s", "nope=1", *server)).code == 1
 

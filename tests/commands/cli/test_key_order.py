@@ -1,4 +1,4 @@
-"""`cute import --by-key` notices input that reorders the records of a key."""
+"""`cute import` notices input that reorders the records of a key."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from cute_logger import Record
 from cute_logger.commands.cli.transfer import key_order
 from cute_logger.commands.cli.transfer.importing import parse_record
 
@@ -14,12 +15,12 @@ Line = tuple[str | None, str | None, int | None, int | None]
 
 
 def examine(*lines: Line) -> None:
-    check = key_order.KeyOrderCheck()
+    check = key_order.KeyOrderCheck(is_by_key=True)
     for line in lines:
         fields = dict(zip(("key", "stream", "index", "timestamp"), line, strict=True))
         line = json.dumps(fields | {"value": "v"}).encode()
         record, _, source = parse_record(line, keeps_index=True)
-        check.examine(record, source)
+        check.examine(record, source, "copy")
 
 
 @pytest.mark.parametrize(
@@ -60,3 +61,12 @@ def test_keys_beyond_the_limit_share_one_check(timestamp, warnings, monkeypatch,
     monkeypatch.setattr(key_order, "KEYS_MAX", 1)
     examine(("a", "t", None, 2), ("b", "t", None, 3), ("c", "t@1", None, timestamp))
     assert capsys.readouterr().err.count("only the first 1 keys") == warnings
+
+
+def test_descending_offsets_are_refused_beyond_the_limit(monkeypatch) -> None:
+    monkeypatch.setattr(key_order, "KEYS_MAX", 1)
+    check = key_order.KeyOrderCheck(is_by_key=False)
+    check.examine(Record(b"", b"a", offset=9), None, "copy")
+    check.examine(Record(b"", b"b", offset=8), None, "copy")
+    with pytest.raises(key_order.KeysOutOfOrder, match="beyond the first 1 keys"):
+        check.examine(Record(b"", b"c", offset=7), None, "copy")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from cute_logger.commands.cli.main import run
-from cute_logger.storage import DataFolder
+from cute_logger.storage.folder.data_folder import DataFolder
 from support.data_folders import COMMITTED, contents, copied, facts_of, flip
 
 pytestmark = pytest.mark.slow

@@ -81,9 +81,9 @@ def check_stream(before: Snapshot, lost: set[Place], text: str) -> None:
             assert named == len(pending & lost), (group, text)
     for group, jobs in before.open_jobs.items():
         assert number_in(text, rf"group {group} loses up to (\d+) open job") >= len(jobs & lost)
-    assert number_in(text, r"(\d+) open dead letter") >= len(before.open_letters & lost)
+    assert number_in(text, r"up to (\d+) open dead letter") >= len(before.open_letters & lost)
     for words, needed in {
-        "open dead letter": before.open_letters,
+        "will be lost": before.open_letters,
         "current values": before.current_values,
         "needs all of its events": before.events,
         "sends files again": {place for place in lost if place[0].endswith(".positions")},
@@ -113,19 +113,21 @@ async def check_move(site: Workload, group: str, words: str) -> int:
 
 async def test_trims(workload: Workload) -> None:
     random = workload.random
-    for name in ("shop-orders", "shop-orders@2", "shop-prices", "shop-mails"):
-        line = f"stream trim {name} --before {random.randrange(1, DAYS // 2)}"
+    for name in ("shop-orders@0", "shop-orders@2", "shop-prices", "shop-mails"):
+        line = f"stream trim {name} --before {random.randrange(1, DAYS // 2)} --include-state"
         assert await check_removal(workload, line, asks=False)
     for offset in (2, random.randrange(3, 9)):  # the first two letters are dismissed
         line = f"stream trim shop-mails.dead --before {offset}"
         assert await check_removal(workload, line, asks=False)
-    assert await check_removal(workload, f"stream trim shop-* --before -{random.randint(2, 14)}d")
-    await check_removal(workload, "stream trim shop-* --before latest --skip-state")
+    line = f"stream trim shop-* --before -{random.randint(2, 14)}d --include-state"
+    assert await check_removal(workload, line)
+    await check_removal(workload, "stream trim shop-* --before latest")
     left = await workload.snapshot()
     assert left.events
     kept = {name for name, _ in left.records - left.events}
     assert kept == {"shop-prices", "shop-logs.positions"}
-    assert await check_removal(workload, "stream trim shop-* --before 2999-01-01") == left.records
+    line = "stream trim shop-* --before latest --include-state"
+    assert await check_removal(workload, line) == left.records
 
 
 async def test_lower_retention(workload: Workload) -> None:
@@ -135,7 +137,8 @@ async def test_lower_retention(workload: Workload) -> None:
         f"alter shop-orders --config retention.bytes={random.randint(25, 38)}KiB",
     ):
         assert await check_removal(workload, f"stream {line}", asks=False)
-    line = "stream alter shop-* --config cleanup.policy=delete --config retention.ms=0"
+    names = ",".join({topic_of(each.name) for each in await workload.log.streams("shop-*")})
+    line = f"stream alter {names} --config cleanup.policy=delete --config retention.ms=0"
     await check_removal(workload, line)
     assert not (await workload.snapshot()).records
 
@@ -150,7 +153,7 @@ async def test_moves(workload: Workload) -> None:
     random = workload.random
     for group, stream in {
         "mailer": "shop-mails",
-        "billing": "shop-orders",
+        "billing": "shop-orders@0",
         "kafka": "shop-orders@1",
         "partial": "shop-orders@2",
         "view": VIEW,
@@ -163,7 +166,7 @@ async def test_moves(workload: Workload) -> None:
 
 async def test_history_dismissals_and_group_removals(workload: Workload, tmp_path: Path) -> None:
     """History's trim has no preview, so it must remove nothing that is needed."""
-    await workload.log.commit_offset("billing", "shop-orders", DAYS - 1)
+    await workload.log.commit_offset("billing", "shop-orders@0", DAYS - 1)
     before = await workload.snapshot()
     done = await workload.cute(f"history copy shop-* {tmp_path}/history --trim-older-than 1d")
     assert done.code == 0, done.stderr

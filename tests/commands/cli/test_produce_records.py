@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from cute_logger.client import Record, partitions
+from cute_logger.client import Record
 from cute_logger.commands.cli import produce_command
 from cute_logger.commands.formats.detection import is_exported_record, is_multiline_json
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 async def test_key_is_deleted_twice(client, shell) -> None:
     await client.create_stream("flags", {"cleanup.policy": "compact"}, partitions=3)
     for _ in range(2):
-        await shell("produce flags --key k --by-key --value on")
+        await shell("produce flags --key k --value on")
         assert (await shell("produce flags --key k --by-key --tombstone", b"unread\n")).code == 0
         assert (await shell("get flags k")).code == 1
     records = await client.read(await client.partition("flags", "k"))
@@ -25,10 +25,8 @@ async def test_key_is_deleted_twice(client, shell) -> None:
 
 async def test_tombstone_that_leaves_values_in_place_has_notes(client, shell) -> None:
     await client.create_stream("s", partitions=3)
-    partitions._silenced_streams.clear()
-    done = await shell("produce s --key k --tombstone --header why=gone --if-offset 0")
+    done = await shell("produce s@0 --key k --tombstone --header why=gone --if-offset 0")
     assert "not compacted" in done.stderr
-    assert f"have sent to {await client.partition('s', 'k')}" in done.stderr
     assert [(each.value, each.headers) for each in await client.read("s")] == [
         (None, {"why": "gone"})
     ]
@@ -72,7 +70,8 @@ async def test_comment_above_json_rows_is_named(shell, comment: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "partitioner"), [("", "murmur2"), ("--partitioner CRC32", "crc32")]
+    ("option", "partitioner"),
+    [("", "murmur2"), ("--by-key", "murmur2"), ("--partitioner CRC32", "crc32")],
 )
 async def test_keys_keep_their_partition_and_order(
     client, shell, monkeypatch, option: str, partitioner: str
@@ -80,13 +79,13 @@ async def test_keys_keep_their_partition_and_order(
     monkeypatch.setattr(produce_command, "_UNFLUSHED_BYTES_MAX", 10)
     await client.create_stream("s", partitions=3)
     lines = ["no key"]
-    expected = {"s": [b"no key"], "s@1": [], "s@2": []}
+    expected = {"s@0": [b"no key"], "s@1": [], "s@2": []}
     for number in range(40):
         lines.append(f"k{number % 9}:{number}")
         name = await client.partition("s", f"k{number % 9}", partitioner=partitioner)
         expected[name].append(b"%d" % number)
     done = await shell(
-        f"produce s --key-sep : --by-key {option} --batch 4 --json", "\n".join(lines).encode()
+        f"produce s --key-sep : {option} --batch 4 --json", "\n".join(lines).encode()
     )
     totals = json.loads(done.stdout)
     assert (totals["count"], totals["last_offset"]) == (41, None)

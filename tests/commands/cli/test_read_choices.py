@@ -18,7 +18,7 @@ def page(*offsets: int) -> Page:
 
 @pytest.mark.parametrize("partition", [None, "s"])
 async def test_newest_matches_are_found_past_pages_without_matches(partition: str | None) -> None:
-    async def read(*_args: Any, **_options: Any) -> AsyncGenerator[Page, None]:
+    async def read(*_args: Any, **_options: Any) -> AsyncGenerator[Page]:
         for each in (page(), page(), page(40), page(), page(9, 7)):
             yield each
 

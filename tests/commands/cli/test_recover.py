@@ -15,8 +15,8 @@ from cute_logger.commands.cli.main import run
 from cute_logger.replication.config import ReplicaConfig
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.raft.upstream import NOOP
-from cute_logger.storage import DataFolder
 from cute_logger.storage.filesystem import OsFile, OsFileSystem
+from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from support.data_folders import contents, copied
 from support.owners import as_root, give_away, of_others

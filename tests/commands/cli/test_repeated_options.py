@@ -19,7 +19,7 @@ MEMBERS = [f"--cluster=n{number}=127.0.0.1:910{number}" for number in (1, 2, 3)]
     ("words", "note"),
     [
         ("drill --faults pause-leader --faults=kill-leader", "--faults applies; to give several"),
-        ("read s --level info --json --level error", "--level applies"),
+        ("read s --max 1 --json --max 2", "--max applies"),
         ("stream list --server a:secret@a --server b", "--server applies"),
         ("--server a:secret@a --server b read s", "--server applies"),
         ("--server a read s --server b", None),
@@ -34,13 +34,24 @@ async def test_dropped_value_gets_one_note(words: str, note: str | None) -> None
     assert "secret" not in done.stderr
 
 
-async def test_last_value_still_wins(url: str) -> None:
-    done = await cute_here(
-        "produce", "s", "--create", "--key=a", "--key=b", "--value=x", "--server", url
-    )
-    assert (done.code, done.stderr) == (0, "cute: only the last --key applies\n")
-    async with AsyncClient(url) as log:
-        assert [record.key for record in await log.read("s")] == [b"b"]
+@pytest.mark.parametrize(
+    "words",
+    [
+        "produce s --key=a --key=b --tombstone",
+        "count s --contains a --contains b",
+        "group dismiss s --error a --error b",
+        "token create t --role read --streams a --streams b",
+    ],
+)
+async def test_repeated_selection_is_refused(url: str, words: str) -> None:
+    done = await cute_here(*words.split(), "--server", url)
+    assert (done.code, "expected once, got 2 times" in done.stderr) == (2, True)
+
+
+async def test_last_value_of_other_options_wins(client: AsyncClient, url: str) -> None:
+    await client.produce("s", [*"ab"], create=True)
+    done = await cute_here("read", "s", "--max=2", "--max=1", "--server", url)
+    assert (done.stdout, done.stderr) == (b"a\n", "cute: only the last --max applies\n")
 
 
 @pytest.fixture

@@ -46,7 +46,6 @@ def test_options_choose_the_kind_of_search(options: SearchOptions, plan: Plan) -
         (SearchOptions(("user",), ge="a", start=NOON), "no other bound"),
         (SearchOptions(("a=1",), prefix="a"), "require one INDEX"),
         (SearchOptions(("a=1",), eq="1"), "requires a single INDEX"),
-        (SearchOptions(("a=1",), after=0, all_partitions=True), "offset in one partition"),
         (SearchOptions(("a=1",), start=Position(offset=5)), "--from takes a time"),
     ],
 )

@@ -26,11 +26,11 @@ async def log(client: AsyncClient) -> AsyncClient:
     """Two partitions of `clicks`, each with two old records, a new one, and a backdated one."""
     old = Record("old", timestamp="-2h")
     await client.create_stream("clicks", {"retention.ms": "7d"}, partitions=2)
-    for name in ("clicks", "clicks@1"):
+    for name in ("clicks@0", "clicks@1"):
         receipt = await client.produce(name, old)
         await client.produce(name, [old, "new", old])
         await client.commit_offset("done", name, 4)
-    await client.commit_offset("slow", "clicks", 1)
+    await client.commit_offset("slow", "clicks@0", 1)
     await client.commit_offset("view", "@cl*", receipt.index)
     await client.commit_offset("unrelated", "@other*", 0)
     return client
@@ -59,15 +59,15 @@ async def test_trim_by_time_covers_all_partitions_and_names_the_losers(log, shel
     await shell("stream trim clicks@1 --before latest --yes")
     assert await starts(log) == [2, 4]
     emptied = await shell("stream trim 'cl*' --before latest --yes --json")
-    assert json.loads(emptied.stdout)["log_start_offsets"] == {"clicks": 4, "clicks@1": 4}
+    assert json.loads(emptied.stdout)["log_start_offsets"] == {"clicks@0": 4, "clicks@1": 4}
 
 
 async def test_number_stays_an_offset_in_one_partition(log, shell) -> None:
-    assert (await shell(f"stream trim clicks --before {time.time_ns() // 10**6} --yes")).code == 1
-    assert b"3 records would" in (await shell("stream trim clicks --before 3 --dry-run")).stdout
+    assert (await shell(f"stream trim clicks@0 --before {time.time_ns() // 10**6} --yes")).code == 1
+    assert b"3 records would" in (await shell("stream trim clicks@0 --before 3 --dry-run")).stdout
     assert await starts(log) == [0, 0]
-    done = await shell("stream trim clicks --before 3")
-    assert (done.code, done.stdout) == (0, b"clicks begins at offset 3\n")
+    done = await shell("stream trim clicks@0 --before 3")
+    assert (done.code, done.stdout) == (0, b"clicks@0 begins at offset 3\n")
     assert "slow has not read 2" in done.stderr
     assert await starts(log) == [3, 0]
 
@@ -185,7 +185,7 @@ async def test_failed_lookup_does_not_affect_the_plain_forms(log, shell, monkeyp
         raise Forbidden("a proxy allows no listing")
 
     monkeypatch.setattr(AsyncClient, "_list_groups", refuse)
-    for line in ("trim clicks --before 2", "alter clicks --config retention.records=1"):
+    for line in ("trim clicks@0 --before 2", "alter clicks --config retention.records=1"):
         assert (await shell(f"stream {line}")).code == 0
     assert "could not be listed" in (await shell("stream rm clicks --dry-run")).stderr
     monkeypatch.undo()

@@ -82,7 +82,8 @@ async def test_token_is_declared_once(client, shell) -> None:
         "--expires ''",
         "--bytes-per-s 1MiB",
     ):
-        refused = await shell(f"{line} {other}")
+        rest = line.replace("--streams a,b", "") if other.startswith("--streams") else line
+        refused = await shell(f"{rest} {other}")
         assert (refused.code, "expected" in refused.stderr) == (1, True), other
     assert await client.tokens() == before
     await client.revoke_token("declared")

@@ -12,6 +12,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api import partial_results
+from cute_logger.client.partitions import first_partition
+from cute_logger.client.record import known_ms
 from cute_logger.commands.history.replay import copies
 from support.command import Finished, cute_here
 from support.parquet import rows_in
@@ -44,8 +46,8 @@ class Site:
         return await self.copy("--trim-older-than", "7d", *options, code=code)
 
     async def append(self, *values: object, stream: str = "logs", at: int = OLD_MS) -> None:
-        records = [Record(str(value), key="k", timestamp=at) for value in values]
-        await self.log.produce(stream, records, create=True)
+        records = [Record(str(value), key="k", timestamp=known_ms(at)) for value in values]
+        await self.log.produce(first_partition(stream), records, create=True)
 
     async def start(self) -> int:
         return (await self.log.stream("logs")).log_start_offset

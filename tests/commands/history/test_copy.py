@@ -17,6 +17,7 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.record import known_ms
 from cute_logger.commands.backup import location
 from cute_logger.commands.backup.location import Folder
 from cute_logger.commands.history import copying, parquet, source
@@ -320,7 +321,7 @@ async def test_busy_stream_is_split_into_files_of_bounded_size(
     ids=["scattered", "ascending", "backfill"],
 )
 async def test_odd_timestamps_cause_few_files(site: Site, days: list[int], most: int) -> None:
-    records = [Record(b"x", timestamp=day * DAY_MS + 5) for day in days]
+    records = [Record(b"x", timestamp=known_ms(day * DAY_MS + 5)) for day in days]
     await site.log.produce("logs", records, create=True)
     await site.copy()
     assert len(site.files()) <= most

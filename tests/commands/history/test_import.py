@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 
 import pyarrow as pa
@@ -12,7 +11,6 @@ import pytest
 
 from cute_logger.client import Record
 from support.awkward import ODD_JSON, ODD_MSGPACK
-from support.command import cute_here
 
 from .conftest import DAY_MS, OLD_MS, Site
 
@@ -22,7 +20,7 @@ ODD = [
     Record(None, key="tombstone"),
     Record(b"", key=b""),
     Record("grüß \0 \U0001f600", key=b"\xff", timestamp=0),
-    Record(b"\xed\xa0\xbd", timestamp=2**63 - 1),
+    Record(b"\xed\xa0\xbd", timestamp=2**63 - 1, offset=0),
     Record(b"a", timestamp=253_402_300_799_999, headers={"": "", "ü": "ö"}),
     Record(b"b", header_list=[("hop", "a"), ("hop", b"\xfe"), ("none", None), ("hop", "")]),
     Record(b"c", headers={"cute-header-list": "[1]"}),
@@ -43,38 +41,28 @@ async def values(site: Site, stream: str = "replay") -> str:
 async def test_import_returns_equal_records_to_their_partitions_once(site: Site) -> None:
     for name in ("logs", "replay"):
         await site.log.create_stream(name, partitions=2)
-    await site.log.produce("logs", ODD)
+    await site.log.produce("logs@0", ODD)
     await site.log.produce("logs@1", ODD[::-1])
-    expected = [await contents(site, name) for name in ("logs", "logs@1")]
+    expected = [await contents(site, name) for name in ("logs@0", "logs@1")]
     await site.copy()
     assert (await site.copy("--trim-older-than", "1ms"))["trimmed"] == len(ODD)
     for repeated in (0, 2 * len(ODD)):
         done = await site.cute("import", "replay", site.path / "stream=logs", "--json")
         assert json.loads(done.stdout)["repeated"] == repeated
-        assert [await contents(site, name) for name in ("replay", "replay@1")] == expected
+        assert [await contents(site, name) for name in ("replay@0", "replay@1")] == expected
     done = await site.cute("import", "replay", site.path / "stream=logs", "--from", "1", code=1)
     assert "several partitions" in done.stderr
 
 
-async def test_advice_on_moved_keys_works_without_the_topic(site: Site) -> None:
+async def test_import_by_key_follows_the_commits_of_a_moved_key(site: Site) -> None:
     await site.log.create_stream("logs", partitions=2)
     await site.append("a", stream="logs@1")
     await site.append("b", at=OLD_MS + 1)
     await site.copy()
     await site.log.delete_stream("logs")
     history = site.path / "stream=logs"
-    refused = await site.cute("import", "replay", history, "--create", "--by-key", code=1)
-    assert "export" not in refused.stderr
-    assert "without --by-key" in refused.stderr
-
-    await site.log.create_stream("TEMP", partitions=2)
-    await site.cute("import", "TEMP", history)
-    read, import_ = re.findall(r"`cute (read .*) \| cute (import .*)`", refused.stderr)[0]
-    merged = await site.cute(*read.split())
-    await site.log.create_stream("NEW")
-    done = await cute_here(*import_.split(), stdin=merged.stdout, CUTE_SERVER=site.server)
-    assert done.code == 0, done.stderr
-    assert await values(site, "NEW") == "ab"
+    done = await site.cute("import", "replay", history, "--create", "--by-key")
+    assert (await values(site), done.stderr) == ("ab", "")
 
 
 async def test_import_selects_by_time_and_needs_only_those_files(site: Site) -> None:

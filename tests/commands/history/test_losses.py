@@ -39,8 +39,8 @@ async def append_aged(site: Site, *days: int) -> None:
     await site.log.produce("logs", records, create=True)
 
 
-async def expire(site: Site, *options: str, code: int = 0) -> dict[str, Any]:
-    words = ("history", "expire", site.path, "--older-than=100d", "--json", *options)
+async def expire(site: Site, *options: str, pattern: str = "*", code: int = 0) -> dict[str, Any]:
+    words = ("history", "expire", site.path, pattern, "--older-than=100d", "--json", *options)
     return json.loads((await site.cute(*words, code=code)).stdout)["streams"][0]
 
 
@@ -72,7 +72,7 @@ async def test_expiry_keeps_recent_records_in_the_folder_of_1970(site: Site) -> 
     before = contents(site.path)
     planned = await expire(site, "--dry-run")
     assert (planned["records"], planned["kept"], contents(site.path)) == (1, 1, before)
-    assert await expire(site, "logs") == planned
+    assert await expire(site, pattern="logs") == planned
     assert site.rows() == numbered([*range(10, 30), 300], start=1)
     assert site.rows("other") == numbered("a")
     await verify(site)

@@ -42,11 +42,11 @@ async def test_kafka_group_without_a_commit_holds_back_only_its_topics(
 async def test_groups_of_a_partition_omit_other_streams(site: Site) -> None:
     await site.log.create_stream("logs", partitions=2)
     await site.log.create_stream("orders")
-    for group, name in zip("aabcd", ("logs", "orders", "logs@1", "@lo*", "@or*"), strict=True):
+    for group, name in zip("aabcd", ("logs@0", "orders", "logs@1", "@lo*", "@or*"), strict=True):
         await site.log.commit_offset(group, name, 0)
-    groups = await site.log.groups(stream="logs")
+    groups = await site.log.groups(stream="logs@0")
     positions = [(group.name, at.stream, at.offset) for group in groups for at in group.streams]
-    assert positions == [("a", "logs", 0), ("b", "logs", None), ("c", "@lo*", 0)]
+    assert positions == [("a", "logs@0", 0), ("b", "logs@0", None), ("c", "@lo*", 0)]
     assert not await site.log.groups(stream="typo")
 
 
@@ -66,7 +66,7 @@ async def test_import_of_files_that_engines_have_rewritten(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await site.log.create_stream("logs", partitions=2)
-    await site.log.produce("logs", ODD)
+    await site.log.produce("logs@0", ODD)
     await site.log.produce("logs@1", ODD[::-1])
     await site.copy()
     files = f"{site.path}/stream=logs/*/*.parquet"
@@ -78,7 +78,7 @@ async def test_import_of_files_that_engines_have_rewritten(
     for name in ("duckdb", "polars", "arrow"):
         await site.log.create_stream(name, partitions=2)
         await site.cute("import", name, tmp_path / f"{name}.parquet")
-        for suffix in ("", "@1"):
+        for suffix in ("@0", "@1"):
             assert await contents(site, name + suffix) == await contents(site, f"logs{suffix}")
     monkeypatch.setattr(parquet, "SORT_BYTES_MAX", 1)
     await site.cute("import", "polars", tmp_path / "polars.parquet")

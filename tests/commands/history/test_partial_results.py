@@ -1,4 +1,4 @@
-"""A result that lacks removed records says so once; with `strict` it is an error."""
+"""A result that lacks removed records says so once; a range of time, or `strict`, is an error."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Gap
+from support.waiting import until
 
 from .conftest import DAY_MS, OLD_MS, Site
 
@@ -94,10 +95,13 @@ async def warnings_of(site: Site, reads: list[Callable], caplog: Any) -> list[in
 
 
 async def test_partial_result_warns_once_or_fails_if_strict(trimmed: Site, caplog: Any) -> None:
-    partial, complete = FROM_START + timed(OLD), COMPLETE + timed(NEW)
+    partial, complete = FROM_START, COMPLETE + timed(NEW)
     async with AsyncClient(trimmed.server, strict=True) as log:
         for read in partial:
             with pytest.raises(Gap, match="logs before offset 1"):
+                await read(log)
+        for read in timed(OLD):
+            with pytest.raises(Gap, match="removed by a trim"):
                 await read(log)
         for read in complete:
             await read(log)
@@ -105,38 +109,42 @@ async def test_partial_result_warns_once_or_fails_if_strict(trimmed: Site, caplo
     assert not any(await warnings_of(trimmed, complete, caplog))
 
 
-async def test_retention_warns_only_of_times_and_conditions(trimmed: Site, caplog: Any) -> None:
+async def test_retention_warns_only_of_conditions(site: Site, caplog: Any) -> None:
     async def decide(log: AsyncClient) -> None:
         await log.produce("logs", "x", only_if=(await log.query("logs", ITEM)).condition)
 
-    await trimmed.log.alter_stream("logs", {"retention.ms": "365d"})
-    assert not any(await warnings_of(trimmed, FROM_START + timed(NEW), caplog))
-    assert {*await warnings_of(trimmed, [*timed(OLD), decide], caplog)} == {1}
-    await trimmed.trim("--group=archive")
-    assert "incomplete" not in caplog.text
-    assert await warnings_of(trimmed, FROM_START[:1], caplog) == [1]
+    async def has_expired() -> bool:
+        return (await site.log.stream("logs")).log_start_offset == 1
+
+    await site.append(0, at=OLD_MS)
+    await site.log.create_index("logs", "key", "key")
+    await site.log.alter_stream("logs", {"retention.ms": 1})
+    await until(has_expired)
+    await site.log.alter_stream("logs", {"retention.ms": "365d"})
+    await site.append(2, at=OLD_MS + 2 * DAY_MS)
+    assert not any(await warnings_of(site, FROM_START + timed(OLD) + timed(NEW), caplog))
+    assert await warnings_of(site, [decide], caplog) == [1]
+    await site.log.trim("logs", 2)
+    assert await warnings_of(site, FROM_START[:1], caplog) == [1]
 
 
-async def test_range_within_the_retention_of_a_sparse_log_is_quiet(site: Site, caplog: Any) -> None:
+async def test_range_after_the_trimmed_records_of_a_sparse_log_is_quiet(
+    site: Site, caplog: Any
+) -> None:
     now_ms = int(time.time() * 1000)
     for days in (8, 0):
         await site.append(days, at=now_ms - days * DAY_MS)
     await site.log.create_index("logs", "key", "key")
-    await site.log.alter_stream("logs", {"retention.ms": "7d"})
+    await site.copy()
     await site.log.trim("logs", 1)
-    day, month = (timed({"from_time": now_ms - days * DAY_MS}) for days in (1, 30))
-    assert not any(await warnings_of(site, day, caplog))
-    assert all(await warnings_of(site, month, caplog))
-    await site.copy()  # its trims can remove younger records
-    assert all(await warnings_of(site, day, caplog))
+    assert not any(await warnings_of(site, timed({"from_time": now_ms - 7 * DAY_MS}), caplog))
 
 
 async def test_no_hint_about_spelling_follows_the_warning(trimmed: Site) -> None:
     for command in ("count", "read"):
-        for since in (OLD_MS, NEW["from_time"]):
-            start = f"--from=-{int(time.time()) - since // 1000 - 60}s"
-            done = await trimmed.cute(command, "logs", "level=ERROR", start)
-            assert ("spelling" in done.stderr) == (since != OLD_MS)
+        for start in [], [f"--from={NEW['from_time']}"]:
+            done = await trimmed.cute(command, "logs", "level=ERROR", *start)
+            assert ("spelling" in done.stderr) == bool(start)
 
 
 async def test_commands_fail_only_if_strict(trimmed: Site) -> None:

@@ -17,6 +17,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Gap, Record, TxAppend
 from cute_logger.history import AsyncHistoryClient
+from cute_logger.replication.state import tombstones
 from support.command import cute_here
 from support.extent import extent
 from support.seeds import seeds
@@ -36,6 +37,11 @@ STREAMS = {"t-orders": {}, "t-payments": {}, "t-table": COMPACTED}
 HARMLESS = ["append", "transact", "copy", "trim", "retain", "compact", "delete_idle", "move"]
 HARMLESS += ["consume", "consume", "back_up"]
 LOSSY = ["trim_uncopied", "compact_uncopied", "delete", "restore_stream", "restore", "expire"]
+
+
+@pytest.fixture(autouse=True)
+def no_wait_for_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tombstones, "TOMBSTONE_WAIT_MS", 0)
 
 
 @dataclass
@@ -154,10 +160,7 @@ class World(AsyncExitStack):
         for group in await self.log.groups(stream=name):  # that of a moved location stays behind
             if group.name.startswith("history-"):
                 await self.log.commit_offset(group.name, name, end)
-        if self.models[name].is_restored:  # the idempotency keys of its restore keep it
-            await self.log.delete_stream(name)
-        else:
-            await self.log.alter_stream(name, {"delete.idle.ms": 1})
+        await self.log.alter_stream(name, {"delete.idle.ms": 1})
         await until(is_deleted, "the deletion")
         await self.create(name)
 
@@ -186,12 +189,11 @@ class World(AsyncExitStack):
             if self.random.random() < 0.6:
                 await operation(name)
         await self.erase(name)
-        await self.site.cute("backup", "restore-stream", self.backups, name)
-        restored = [each.timestamp for each in await self.log.read(name)]
-        model = self.models[name]
-        model.live, model.is_restored = [*self.saved[name].live], True
-        model.start = [each.timestamp for each in model.live].index(restored[0])
-        model.erased -= {*restored}
+        await self.site.cute("backup", "restore-stream", self.backups, name, "--even-if-repeated")
+        model, saved = self.models[name], self.saved[name]
+        model.live, model.start, model.is_restored = [*saved.live], saved.start, True
+        # The stream is back with its offsets, and so with the history of its trimmed records.
+        model.erased -= {each.timestamp for each in model.live[model.start :]}
         self.new_consumer()
 
     async def restore(self, _: str) -> None:
@@ -225,7 +227,9 @@ class World(AsyncExitStack):
                 await consumer.transact()
                 if not (left := left - 1):
                     break
-        self.told += self.notices()
+        # The nodes report a missed tombstone although history may have it, so that excuses nothing.
+        notices = self.notices().splitlines(keepends=True)
+        self.told += "".join(each for each in notices if "removed tombstones" not in each)
 
     def notices(self) -> str:
         logged = (each for each in self.caplog.records if ".client." in each.name)

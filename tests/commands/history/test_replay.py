@@ -131,7 +131,7 @@ async def test_ranges_and_filters_give_what_they_gave_before_the_trim(
 
 async def test_commands_print_what_they_printed_before_the_trim(site: Site) -> None:
     await site.log.create_stream("logs", partitions=2)
-    await fill(site, random := Random(1), ["logs", "logs@1", "logs-2"])
+    await fill(site, random := Random(1), ["logs@0", "logs@1", "logs-2"])
     since, before_time = (time_text(OLD_MS + days * DAY_MS) for days in (2, 6))
     options = ["", "--reverse", "-n 70", "--from -50", "--from 5 --to 30", "--key k --max 9"]
     options += [f"--from {since}", f"--from {since} --to {before_time}", "level=ERROR -C 1 --max 3"]
@@ -252,10 +252,10 @@ async def test_expiry_is_told_from_loss(site: Site, replay: AsyncClient) -> None
     await site.append("c")
     await site.log.produce("logs", "d")
     await site.copy()
-    await site.cute("history", "expire", site.path, "--older-than", "30d")
+    await site.cute("history", "expire", site.path, "*", "--older-than", "30d")
     assert text_of(await replay.read("logs")) == "abcd"  # the nodes still have them
     await site.log.trim("logs", 4)
-    await site.cute("history", "expire", site.path, "--older-than", "30d")
+    await site.cute("history", "expire", site.path, "*", "--older-than", "30d")
     with pytest.raises(Gap, match="expired") as gap:
         await replay.read("logs")
     assert (gap.value.start, gap.value.end, gap.value.facts["why"]) == (0, 1, "expired")
@@ -396,6 +396,18 @@ async def test_type_mismatches_in_trimmed_records_are_reported(
     await site.copy(pattern="logs*")
     await site.log.trim("logs", 3)
     for read, name in ((replay.read, "logs"), (replay.read_log, "logs*")):
-        assert len(await read(name, where="n>5")) == 2
-        assert f"in {name}, n>5 skipped numbers that are stored as text" in caplog.text
-        assert text_of(await read(name, where="n~>5", excludes=["8", "9"])) == values[0]
+        assert not await read(name, where='n="8"')
+        assert f'in {name}, n="8" skipped values that are not stored as text' in caplog.text
+        assert text_of(await read(name, where="n>5", excludes=["8", "9"])) == values[0]
+
+
+@pytest.mark.parametrize("trimmed", [1, 3, 5])
+async def test_end_in_time_omits_no_older_record(
+    site: Site, replay: AsyncClient, trimmed: int
+) -> None:
+    for number, ms in enumerate([0, 9, 1, 9, 2, 9]):
+        await site.log.produce("logs", Record(str(number), timestamp=OLD_MS + ms), create=True)
+    await site.copy(pattern="logs*")
+    await site.log.trim("logs", trimmed)
+    for read, name in ((replay.read, "logs"), (replay.read_log, "logs*")):
+        assert [each.offset for each in await read(name, until=str(OLD_MS + 5))] == [0, 2, 4]

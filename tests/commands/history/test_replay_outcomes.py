@@ -15,10 +15,14 @@ from unittest.mock import Mock
 import pytest
 
 from cute_logger.client import AsyncClient, Gap, Record, TxAppend
+from cute_logger.commands.backup import restore_batches
 from cute_logger.commands.backup.location import Folder, ObjectStorage, UnreachableLocation
 from cute_logger.history import AsyncHistoryClient
-from support.builds import RELEASE_0_6, command_of
+from cute_logger.node.requests.reads import log_pages
+from cute_logger.replication.state import tombstones
+from support.builds import command_of
 from support.extent import beyond_sample
+from support.releases import BY_VERSION, NEWEST
 from support.waiting import until
 
 from ...node.conftest import leading, node_config
@@ -89,7 +93,7 @@ async def test_release_and_this_build_resume_at_each_others_positions(site: Site
     await site.append(*"efg", stream="x")
     await trim_all(site)
     seen = await consumed(site, 1)
-    words = *command_of(RELEASE_0_6), sys.executable, "-c", CONSUMER, site.path, site.server
+    words = *command_of(BY_VERSION[NEWEST]), sys.executable, "-c", CONSUMER, site.path, site.server
     release = await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE)
     seen += (await release.communicate())[0].decode()
     await site.append("h", stream="x")
@@ -107,8 +111,9 @@ async def test_transaction_that_is_trimmed_under_a_consumer_is_a_gap(site: Site)
 
 @pytest.mark.parametrize("is_copied", [True, False], ids=["copied", "copied too late"])
 async def test_dropped_tombstone_is_replayed_or_reported(
-    start_node: Callable, tmp_path: Path, caplog: Any, is_copied: bool
+    start_node: Callable, tmp_path: Path, caplog: Any, monkeypatch: Any, is_copied: bool
 ) -> None:
+    monkeypatch.setattr(tombstones, "TOMBSTONE_WAIT_MS", 0)  # as if the copy were a week late
     url = (await start_node(compaction_period=30, retention_period=30)).config.http_url
     async with AsyncClient(url) as log:
         site = Site(log, url, tmp_path / "history")
@@ -122,7 +127,8 @@ async def test_dropped_tombstone_is_replayed_or_reported(
 
         async def is_dropped() -> bool:
             await log.produce("logs", "v", key=str(log.session_token))  # for another pass
-            return not await log.read("logs", key="k")  # an empty page need not be the last
+            # From the trim, as a replay reads: a later start is known before the file is swapped.
+            return b"k" not in [record.key for record in await log.read("logs", 1)]
 
         await until(is_dropped, "the compaction")
         expected = [b"old", None] if is_copied else [b"old"]
@@ -162,12 +168,53 @@ async def test_restored_stream_is_replayed_once(
             assert text_of(await log.read_log("*", order="desc", page_records=1)) == "caabad"
             assert ("that the restore lost" in caplog.text) == bool(lost)
             assert text_of(await log.read_log("*", until=before)) == "dabaa" + lost
-            assert text_of(await log.read("logs")) == "dabaac"[start:]
-            assert ("omits the history" in caplog.text) == bool(start)
+            assert text_of(await log.read("logs")) == "dabaac"
+            assert "omits the history" not in caplog.text
         await trim_all(site)
     await site.append("e")
     await site.log.delete_stream("logs")
-    assert await printed(site, "*") == "dabaa"[:start]
+    assert await printed(site, "*") == ""
+
+
+async def test_stream_that_is_restored_under_another_name_gets_its_own_history(
+    site: Site, tmp_path: Path
+) -> None:
+    for value in "ab":
+        await site.append(value)
+        await site.copy()
+    await site.cute("backup", "create", tmp_path / "backups")
+    await site.log.delete_stream("logs")
+    await site.cute("backup", "restore-stream", tmp_path / "backups", "logs", "--as=other")
+    await site.copy(pattern="*")
+    assert site.rows("other") == [(1, 0, "a"), (1, 1, "b")]
+
+
+async def test_copy_resumes_within_a_restore_without_reading_it_again(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restore_batches, "BATCH_RECORDS", 1)
+    values = [f"{number:01000}" for number in range(40)]
+    for value in values[:30]:
+        await site.append(value)
+    await site.copy()
+    for value in values[30:]:
+        await site.append(value)
+    await site.cute("backup", "create", tmp_path / "backups")
+    await site.log.delete_stream("logs")
+    await site.cute("backup", "restore-stream", tmp_path / "backups", "logs")
+    await site.append("later")
+    read, offsets = AsyncClient.read_log_page, set[int]()
+
+    async def read_and_note(*arguments: Any, **options: Any) -> Any:
+        page = await read(*arguments, **options)
+        offsets.update(record.offset for record in page.records)
+        return page
+
+    monkeypatch.setattr(AsyncClient, "read_log_page", read_and_note)
+    monkeypatch.setattr(log_pages, "ENTRY_BYTES_MAX", 4000)
+    await site.copy()
+    assert site.rows() == [(1, *each) for each in enumerate([*values, "later"])]
+    assert 20 not in offsets
 
 
 async def test_full_last_page_of_a_descending_read_reports_the_earlier_stream(
@@ -301,11 +348,14 @@ async def test_rewind_says_how_to_include_history(site: Site, caplog: Any) -> No
     await site.append("a")
     await site.trim()
     await site.log.produce("logs", "b")
-    skipping = ["logs earliest", "logs 2020-01-01", "@log* 2020-01-01"]
-    for words in [*skipping, "logs latest", "@log* earliest", "logs 0"]:
+    for words in ("logs 2020-01-01", "@log* 2020-01-01"):
+        done = await site.cute("group", "commit", "view", *words.split(), code=1)
+        assert "commit the offset 0" in done.stderr
+    for words in ("logs earliest", "logs latest", "@log* earliest", "logs 0"):
         caplog.clear()
         done = await site.cute("group", "commit", "view", *words.split())
-        assert ("commit the offset 0" in done.stderr + caplog.text) == (words in skipping), words
+        is_warned = "commit the offset 0" in done.stderr + caplog.text
+        assert is_warned == (words == "logs earliest"), words
     async with (
         AsyncHistoryClient(site.path, site.server) as log,
         log.consume("logs", group="view", until_empty=True) as consumer,
@@ -346,19 +396,45 @@ async def test_rolled_back_disk_is_noticed_in_a_moved_location(
             assert "not the stream that was copied" in (await site.copy(code=1))["errors"][0]
 
 
-async def test_expiry_shows_its_cut_off_and_warns_of_misleading_units(site: Site) -> None:
-    await site.append("a")
-    await site.append("b", stream="seconds", at=int(time.time()))
+async def test_expiry_counts_the_age_of_timestamps_in_seconds_from_the_copy(site: Site) -> None:
+    await site.append("a", at=int(time.time()))
     assert "look like seconds" in (await site.cute("history", "copy", "*", site.path)).stderr
+    expire = "history", "expire", site.path, "logs", "--older-than"
+    assert b"kept 1 recent file" in (await site.cute(*expire, "365d")).stdout
+    assert len(site.files()) == 1
+    await site.cute(*expire, "1ms")
+    assert not site.files()
+
+
+async def test_lost_file_with_timestamps_in_seconds_has_not_expired(site: Site) -> None:
+    await site.append("a")
+    await site.append("b", at=int(time.time()))
+    await site.copy()
+    expire = "history", "expire", site.path, "logs", "--older-than=30d"
+    assert b"removed 1 record" in (await site.cute(*expire)).stdout
+    await site.cute("history", "verify", site.path)
+    (kept,) = site.files()
+    kept.unlink()
+    assert b"already gone" not in (await site.cute(*expire)).stdout
+    for options in ([], ["--expire-after=30d"]):
+        done = await site.cute("history", "verify", site.path, *options, code=1)
+        assert f"{kept.name} is missing" in done.stdout.decode() + done.stderr
+    await site.cute("history", "verify", site.path, "--expire-after=1ms")
+
+
+async def test_expiry_needs_a_pattern_and_an_unambiguous_age(site: Site) -> None:
+    await site.append("a")
+    await site.copy()
     expire = "history", "expire", site.path
-    for options in (["--dry-run"], []):
-        for age, warning in ("12m", "not months"), ("31536000", "not seconds"), ("12min", ""):
-            done = await site.cute(*expire, "logs", "--older-than", age, *options)
-            *warnings, cut_off = done.stderr.splitlines()
-            assert cut_off.startswith("cute: the cut-off date is 20")
-            assert warning in warnings[0] if warning else not warnings
-            assert re.fullmatch(rb"logs: [a-z ]+ \d records?( in 1 file of [^;]+)?\n", done.stdout)
-        done = await site.cute(*expire, "seconds", "--older-than=365d", *options)
-        assert "look like seconds" in done.stderr
+    assert "PATTERN" in (await site.cute(*expire, "--older-than=12min", code=2)).stderr
+    for age, cause in ("12m", "months"), ("1.5 m", "months"), ("31536000", "no unit"):
+        assert cause in (await site.cute(*expire, "logs", "--older-than", age, code=2)).stderr
+        verify = "history", "verify", site.path, "--expire-after", age
+        assert cause in (await site.cute(*verify, code=2)).stderr
+    assert len(site.files()) == 1
+    for age, *options in ("1h30m", "--dry-run"), ("12min",):
+        done = await site.cute(*expire, "logs", "--older-than", age, *options)
+        assert re.fullmatch("cute: the cut-off date is 20.*\n", done.stderr)
+        assert re.fullmatch(rb"logs: [a-z ]+ 1 record in 1 file of [^;]+\n", done.stdout)
     done = await site.cute("history", "copy", "logs", site.path, "--trim-older-than=7d")
     assert "trimmed 1 record without a copy" in done.stderr

@@ -184,7 +184,7 @@ async def test_replay_removes_only_abandoned_folders(
     (scratch := tmp_path / "scratch").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(scratch))
     location, running = Location(tmp_path / "history"), Scratch()
-    (scratch / "cute-replay-of-0.6.0").mkdir()
+    (scratch / "cute-of-another-program").mkdir()
     (scratch / "cute-history-replay-link").symlink_to(tmp_path / "history")
     running.new_folder()
     kept = {*scratch.iterdir()}

@@ -130,7 +130,7 @@ async def test_refused_deletion_trims_nothing_and_adds_no_duplicate(
 async def test_expiry_in_a_bucket(bucket: Site) -> None:
     await bucket.append("a")
     await bucket.copy()
-    await bucket.cute("history", "expire", bucket.path, "--older-than=30d")
+    await bucket.cute("history", "expire", bucket.path, "*", "--older-than=30d")
     done = await bucket.cute("history", "verify", bucket.path, "--json")
     assert json.loads(done.stdout)["generations"][0]["expired"] == 1
     assert (await bucket.trim())["trimmed"] == 1

@@ -145,7 +145,7 @@ async def test_group_that_appears_during_the_comparison_holds_records_back(
 async def test_group_holds_back_a_partition_that_it_has_not_started(site: Site) -> None:
     await site.log.create_stream("logs", partitions=2)
     await site.log.produce("logs@1", Record("a", timestamp=10**12))
-    await site.log.commit_offset("billing", "logs", 0)
+    await site.log.commit_offset("billing", "logs@0", 0)
     await site.trim()
     assert (await site.log.stream("logs@1")).log_start_offset == 0
     await site.log.commit_offset("billing", "logs@1", 1)

@@ -178,12 +178,37 @@ ENTRIES = [
 def test_tracebacks_are_joined_in_any_encoding_and_at_any_boundary(encoding: str) -> None:
     text = "\n".join(ENTRIES)
     for data in (text.encode(encoding), f"{text}\n  \n\n".replace("\n", "\r\n").encode(encoding)):
-        for lines in (read(data, 13), read(gzip.compress(data))):
+        named = encoding if encoding == "cp1252" else None
+        for lines in (read(data, 13, encoding=named), read(gzip.compress(data), encoding=named)):
             assert [each["message"] for each in lines] == ENTRIES
 
 
 def test_an_encoding_can_be_named() -> None:
     assert read("梨がない\n".encode("shift_jis"), encoding="shift_jis") == [{"message": "梨がない"}]
+
+
+@pytest.mark.parametrize("encoding", [None, "cp1252", "shift_jis"])
+@pytest.mark.parametrize(
+    "form",
+    [
+        b'{"level": "error", "msg": "%b"}',
+        b'level=error msg="%b"',
+        b'2025-01-31T12:00:05Z stdout F {"level": "error", "msg": "%b"}',
+        b'{"log": "{\\"level\\": \\"error\\", \\"msg\\": \\"%b\\"}\\n", "stream": "stdout"}',
+    ],
+)
+def test_an_invalid_byte_is_kept_as_an_escape(form: bytes, encoding: str | None) -> None:
+    calls = []
+    data = form % b"a\x81 b" + b"\n" + form % b"valid"
+    odd, valid = read(data, encoding=encoding, on_invalid_text=lambda: calls.append(1))
+    assert (odd["message"], odd["level"], odd["recoded"]) == (r"a\x81 b", "ERROR", True)
+    assert ("recoded" in valid, calls) == (False, [1])
+
+
+def test_no_encoding_is_guessed_and_none_stops_the_input() -> None:
+    assert read("Dvořák".encode("cp1250")) == [{"message": r"Dvo\xf8\xe1k", "recoded": True}]
+    assert read(b'{"msg": "C:\\\\x\\\\\xe9"}')[0]["message"] == r"C:\x\\xe9"
+    assert read(b"one \x1b$B!\ntwo", encoding="iso2022_jp")[1] == {"message": "two"}
 
 
 @pytest.mark.parametrize("step", [9, 1000])

@@ -115,14 +115,16 @@ def test_two_senders_store_each_line_once_at_any_step_of_a_rotation(log, cut_pow
     assert len(stored) == len(written) + 9 * len(banner)
 
 
-@pytest.mark.parametrize("pattern", ["app.log", "*"])
+@pytest.mark.parametrize(
+    ("pattern", "is_numbered"), [("app.log", False), ("app.log", True), ("*", False)]
+)
 @pytest.mark.parametrize("seed", seeds(extent(2, 30)))
 def test_each_line_is_stored_once_under_arbitrary_rotation_names(
-    log, cut_power, monkeypatch, pattern, seed
+    log, cut_power, monkeypatch, pattern, is_numbered, seed
 ) -> None:
     monkeypatch.setattr(file_sender, "COPY_S", 3600)
     monkeypatch.setattr(file_sender, "MOVED_S", seed % 2 * 60)
-    rng, written = random.Random(seed), []
+    rng, written, numbers = random.Random(seed), [], itertools.count()
     with ExitStack() as stack:
 
         def start() -> FileSender:
@@ -143,24 +145,111 @@ def test_each_line_is_stored_once_under_arbitrary_rotation_names(
             written += cut_power(maybe_send)
             written += write(APP, numbered(len(written), rng.choice([0, 1, 40])))
             name = rng.choice(["app-{}.log", "app__{}.log", "{}", "z{}.txt"])
-            rotate_to(APP, name.format(rng.randbytes(3).hex()), method, maybe_send)
+            name = (
+                f"app-{next(numbers)}.log" if is_numbered else name.format(rng.randbytes(3).hex())
+            )
+            rotate_to(APP, name, method, maybe_send)
     ship(log, pattern)
     assert sorted(messages(log)) == sorted(written)
 
 
 @pytest.mark.parametrize("method", ROTATIONS)
-def test_an_unnamed_rotation_is_continued_and_a_later_one_is_reported(log, capsys, method) -> None:
-    write(APP, numbered(0, 20))
+@pytest.mark.parametrize("name", ["app-{}.log", "app__2026-01-{:02}.log"])
+def test_an_unnamed_rotation_is_continued_and_later_ones_are_sent(
+    log, capsys, method, name
+) -> None:
+    write(Path(name.format(30)), ["from before the first run"])
+    written = write(APP, numbered(0, 20))
     ship(log)
     write(Path("other.log"), [*numbered(0, 19), *BANNER])
-    for number, lines in enumerate([numbered(20, 5), BANNER]):
-        write(APP, lines)
+    for number, count in enumerate([5, 1, 40], 8):
+        written += write(APP, numbered(len(written), count))
+        rotate_to(APP, name.format(number), method)
+        time.sleep(0.02)
+    written += write(APP, numbered(len(written), 5))
+    ship(log)
+    assert (messages(log), capsys.readouterr().out) == (written, "")
+    assert (ship(log), ship(log, "app*")) == (0, 1)
+
+
+@pytest.mark.parametrize("method", ROTATIONS)
+@pytest.mark.parametrize("seed", seeds(extent(1, 20)))
+def test_a_known_form_of_names_finds_short_and_unseen_files(log, method, seed, monkeypatch) -> None:
+    monkeypatch.setattr(file_sender, "MOVED_S", seed % 2 * 60)
+    rng, written = random.Random(seed), write(APP, numbered(0, 20))
+    ship(log)
+    for number in range(12):
+        written += write(APP, numbered(len(written), rng.choice([0, 1, 40])))
         rotate_to(APP, f"app-{number}.log", method)
-    write(APP, numbered(25, 5))
-    assert (ship(log), messages(log)) == (10, numbered(0, 30))
-    (warning,) = capsys.readouterr().out.splitlines()
-    assert "app-1.log" in warning
-    assert (ship(log), ship(log, "app*")) == (0, len(BANNER))
+        time.sleep(0.02)
+        for _ in range(rng.randrange(3)):
+            written += write(APP, numbered(len(written), rng.choice([0, 1, 40])))
+            ship(log)
+    ship(log)
+    assert messages(log) == written
+
+
+@pytest.mark.parametrize("method", ROTATIONS)
+@pytest.mark.parametrize("commits", [0, 1, 2])
+def test_a_run_that_dies_among_unnamed_rotations_is_resumed(
+    log, method, commits, monkeypatch
+) -> None:
+    written = write(APP, numbered(0, 20))
+    ship(log)
+    for number in range(3):
+        rotate_to(APP, f"app-{number}.log", method)
+        time.sleep(0.02)
+        written += write(APP, numbered(len(written), 20))
+    commit, numbers = Positions.commit, itertools.count()
+
+    def die(positions: Positions, records: list[Record]) -> None:
+        if next(numbers) > commits:
+            raise KeyboardInterrupt
+        commit(positions, records)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(file_sender, "CHANGES_MAX", 1)
+        patch.setattr(Positions, "commit", die)
+        with pytest.raises(KeyboardInterrupt):
+            ship(log)
+    ship(log)
+    assert messages(log) == written
+
+
+@pytest.mark.parametrize("method", ROTATIONS)
+def test_unnamed_rotations_that_begin_alike_are_all_sent(log, method) -> None:
+    written = write(APP, [*BANNER])
+    ship(log)
+    for number, count in enumerate([5, 40, 1]):
+        written += write(APP, BANNER if number else [])
+        written += write(APP, numbered(len(written), count))
+        rotate_to(APP, f"app-{number}.log", method)
+        time.sleep(0.02)
+    ship(log)
+    ship(log)
+    assert sorted(messages(log)) == sorted(written)
+
+
+def test_the_rotations_of_another_instance_are_not_sent(log) -> None:
+    written = write(Path("web1.log"), numbered(0, 20))
+    ship(log, "web1.log")
+    rotate_to(Path("web1.log"), "web1-1.log", "gzip")
+    for name in ("web2-2.log", "web12-2.log", "web1-2.txt", "web1-error-2.log"):
+        write(Path(name), ["private"])
+    ship(log, "web1.log")
+    assert messages(log) == written
+
+
+def test_a_damaged_unnamed_rotation_is_an_error(log) -> None:
+    write(APP, numbered(0, 20))
+    ship(log)
+    for number in range(2):
+        write(APP, BANNER)
+        rotate_to(APP, f"app-{number}.log", "gzip")
+    os.truncate("app-1.log.gz", 100)
+    with closing(sender(log)) as once:
+        once.run()
+    assert once.errors == {os.path.abspath("app-1.log.gz"): "its gzip data is truncated"}
 
 
 def test_a_neighbour_with_the_same_lines_is_not_taken_for_a_rotation(log) -> None:

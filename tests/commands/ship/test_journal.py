@@ -65,7 +65,11 @@ async def test_entries_get_their_services_levels_and_whole_tracebacks(files) -> 
     files.us += 5_000_000
     files.write(*TRACEBACK)
     files.write("  indented", unit="mail")
-    done = await cute_here("ship", "logs", "--journal", f"--directory={files.folder}", "--dry-run")
+    words = "ship", "logs", "--journal", f"--directory={files.folder}", "--dry-run"
+    unnamed = await cute_here(*words)
+    assert json.loads(unnamed.stdout.splitlines()[3])["message"] == r"K\xf6ln"
+    assert unnamed.stderr.count("--encoding") == 1
+    done = await cute_here(*words, "--encoding=windows-1252")
     lines = [*map(json.loads, done.stdout.splitlines())]
     assert [(each["level"], each["message"]) for each in lines] == [
         ("INFO", "INFO:shop:taken"),

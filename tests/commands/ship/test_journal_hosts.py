@@ -19,10 +19,11 @@ from cute_logger.commands.ship.entries import Source
 from cute_logger.commands.ship.journal import Journal, JournalError, preview_journal
 from cute_logger.commands.ship.journal_sender import JournalSender
 from cute_logger.testing.cluster import CUTE
-from support.builds import RELEASE_0_7, command_of
+from support.builds import command_of
 from support.command import cute_here
 from support.journal_files import WRITER, JournalFiles
 from support.log_files import messages, numbered
+from support.releases import BY_VERSION, NEWEST
 from support.seeds import seeds
 from support.skips import needs_programs
 from support.waiting import DEADLINE_S, until_blocking
@@ -187,10 +188,9 @@ def test_boots_beyond_the_limit_share_a_cursor_with_a_warning(log, files, monkey
 def test_this_build_and_the_last_release_continue_each_other(
     cute_cluster, log, files, hosts
 ) -> None:
-    released, written = [*command_of(RELEASE_0_7), *command(cute_cluster, files)], []
+    released, written = [*command_of(BY_VERSION[NEWEST]), *command(cute_cluster, files)], []
     for step, is_released in enumerate([True, False, True, False]):
-        # With systemd 257, the release repeats its cursor's entry unless that boot ends first.
-        for host in reversed(hosts) if is_released else hosts:
+        for host in hosts:
             written.append(f"{host} {step}")
             files.write_as(host, written[-1])
         if is_released:
@@ -201,6 +201,23 @@ def test_this_build_and_the_last_release_continue_each_other(
     files.write_as(3, "late", late_s=60)
     ship(log, files)
     assert sorted(messages(log)) == sorted([*written, "late"])
+
+
+@pytest.mark.parametrize("hosts", [[1], [1, 2]])
+def test_position_with_only_the_shared_cursor_is_continued(log, files, hosts) -> None:
+    """Releases up to 0.7.0 stored no cursors of boots."""
+    for host in hosts:
+        files.write_as(host, f"{host} before")
+    ship(log, files)
+    stored = log.read("logs.positions")[-1]
+    position = stored.json()
+    del position["boots"]
+    log.produce("logs.positions", json=position, key=stored.key)
+    for host in hosts:
+        files.write_as(host, f"{host} after")
+    assert ship(log, files) == []
+    written = [f"{host} {when}" for host in hosts for when in ("before", "after")]
+    assert sorted(messages(log)) == sorted(written)
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import struct
+from types import SimpleNamespace
 from typing import Any
 
 import msgpack
@@ -14,7 +15,7 @@ from cute_logger.node.addresses import parse_address
 from cute_logger.node.http.bodies import JSON, MSGPACK, BodyTypes, decode_body
 from cute_logger.node.http.handlers import cluster, groups, producers, streams, tx
 from cute_logger.node.http.handlers.records import JsonAppend, MsgpackAppend, build_append
-from cute_logger.node.requests.names import checked_name
+from cute_logger.node.requests.names import checked_name, resolve_name
 from cute_logger.node.requests.problems import Problem, describe
 from cute_logger.node.stream_settings import StreamConfigError, parse_stream_config
 from cute_logger.replication.model.types import Append
@@ -220,7 +221,7 @@ def _transact(value: Any) -> Transact:
             appends.append(_append(part))
     commits = [
         CommitOffset(each.group, each.stream, each.offset, each.lease, 1_000)
-        for each in tx._build_commits(given)
+        for each in tx._build_commits(SimpleNamespace(resolve=resolve_name), given)
     ]
     return Transact(appends, commits, "k", bytes(16), 1_000)
 

@@ -71,12 +71,12 @@ def _read(pieces: list[bytes]) -> tuple[list[Frame], bool]:
 
 def _offer_rows(frame: Frame) -> None:
     try:
-        sent, timeout_s = _decode_append(frame.payload)
+        sent, head = _decode_append(frame.payload)
     except Problem as problem:
         _check_refused(problem)
     else:
         assert sent.stream
-        assert 0 < timeout_s <= 60
+        assert 0 < head.timeout_ms <= 60_000
     try:
         assert _parse_follow_head(frame.payload).credit > 0
     except Problem as problem:

@@ -66,7 +66,7 @@ def _check(disk: Disk) -> None:
     """Check that the folder is refused, or that its ids survive reopening and fit in a `Hello`."""
     try:
         folder = DataFolder.open(_FOLDER, "a", disk)
-    except (Damaged, WrongFormat):
+    except Damaged, WrongFormat:
         return
     folder.close()
     hello = Hello(PROTOCOL, "a", folder.cluster_id, None, folder.disk_id, ("127.0.0.1", 1), 0, "b")

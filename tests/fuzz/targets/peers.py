@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import msgspec
 
+from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
     FRAME_BYTES_MAX,
@@ -26,7 +27,7 @@ from support.received import receive
 
 _MESSAGE = type_of(Message)
 _STRANGER_BYTES_MAX = 4096
-_HELLO = Hello(PROTOCOL, "b", None, None, "beef", ("127.0.0.1", 1), 3, "a")
+_HELLO = Hello(PROTOCOL, "b", None, None, "beef", ("127.0.0.1", 1), 3, "a", NEWEST_LEVEL)
 _loop = asyncio.new_event_loop()
 atexit.register(_loop.close)
 
@@ -109,6 +110,9 @@ class _Inbox:
 
     def on_still_receiving(self, peer: str) -> None:
         pass
+
+    def on_mark_lost(self, peer: str, mark: object) -> None:
+        self.heard.append((peer, mark))
 
 
 class _Peers(Peers):

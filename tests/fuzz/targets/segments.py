@@ -141,7 +141,7 @@ def _check_readable(disk: Disk, vouched: LogState | None) -> None:
             try:
                 for batch in _reading(log, offset):
                     batch.records()
-            except (Damaged, CorruptBatch):
+            except Damaged, CorruptBatch:
                 continue
         log.append([sound(Choices(b""), log.log_end_offset, log.last_digest)])
         assert log.read(log.log_end_offset - 1, 1)

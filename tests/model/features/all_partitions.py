@@ -1,15 +1,20 @@
-"""Groups on all partitions of a topic: a worker continues where a consumer has stopped."""
+"""Groups that pass a topic's name, and so cover all its partitions or are refused."""
 
 from __future__ import annotations
 
-from cute_logger.client import LeaseLost, Record, TxAppend
+from contextlib import suppress
+
+from cute_logger.client import LeaseLost, PartitionRequired, Record, TxAppend
 
 from ..model import Content, Difference, Partition, expect, rows_of
 from ..run import Run, eventually, operation
+from .streams import delete
 
 
 @operation(is_retried=True)
 async def consume_and_work_on_all_partitions(run: Run) -> None:
+    """A worker continues where a consumer has stopped."""
+
     def fits(partition: Partition) -> bool:
         return partition.number > 0 and partition.retention("ms") < 0
 
@@ -18,7 +23,7 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
     topic = (await run.partition(fits)).topic
     target = await run.partition(lambda each: each.topic != topic)
     group, found = f"whole-{len(run.steps)}", list[Record]()
-    options = {"group": group, "partition": "all", "on_gap": "skip", "until_empty": True}
+    options = {"group": group, "on_gap": "skip", "until_empty": True}
 
     async def append_to_each(label: bytes) -> None:
         for partition in run.model.topic(topic):
@@ -26,7 +31,8 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
 
     def check(what: str, starts: dict[str, int]) -> None:
         for partition in run.model.topic(topic):
-            rows = rows_of(record for record in found if record.stream == partition.name)
+            name = run.model.name_of(partition)
+            rows = rows_of(record for record in found if record.stream == name)
             partition.check_kept(f"{what} of {partition.name}", rows, starts.get(partition.name, 0))
         found.clear()
 
@@ -35,7 +41,7 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
         while batch := await consumer.batch(run.random.choice([7, 500])):
             found += batch
             results = run.some(target)[:2]
-            appends = [TxAppend(target.name, [each.record() for each in results])]
+            appends = [TxAppend(run.model.name_of(target), [each.record() for each in results])]
             run.model.acknowledge(target, results, (await consumer.transact(appends)).appends[0])
     check("consumer", {})
     expect("the consumer's is_exhausted", consumer.is_exhausted, True)
@@ -47,7 +53,7 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
                 found.append(job.record)
     check("worker", ends)
     expect("the worker's is_exhausted", worker.is_exhausted, True)
-    await run.log.wait_for_jobs(topic, group, partition="all")
+    await run.log.wait_for_jobs(topic, group)
 
     async def delete_group() -> None:
         try:
@@ -56,3 +62,40 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
             raise Difference(str(refusal)) from refusal
 
     await eventually(delete_group)
+
+
+@operation(weight=0.5)
+async def follow_a_stream_into_a_topic(run: Run) -> None:
+    """Add partitions under a consumer and a worker; a group of the first one alone is refused."""
+    topic, config = f"growing-{len(run.model.history)}", {"segment.bytes": 16_384}
+    await run.create(topic, config)
+    (first,) = run.model.topic(topic)
+    await run.append(first, run.some(first))
+    async with (
+        run.log.consume(topic, group=f"{topic}-consumer", until_empty=True) as consumer,
+        run.log.work(topic, group=f"{topic}-worker", until_empty=True) as worker,
+    ):
+        consumed = [await anext(consumer)]
+        async with await anext(worker) as job:
+            worked = [job.record]
+            count, after = run.random.randint(2, 4), await run.applied_index()
+            await run.log.alter_stream(topic, partitions=count)
+            run.model.add_partitions(topic, count, config, after)
+            for partition in run.model.topic(topic):
+                await run.append(partition, run.some(partition))
+        consumed += [record async for record in consumer]
+        async for job in worker:
+            async with job:
+                worked.append(job.record)
+    for what, found in ("consumer", consumed), ("worker", worked):
+        for partition in run.model.topic(topic):
+            name = run.model.name_of(partition)
+            own = [record for record in found if (record.stream or f"{topic}@0") == name]
+            own.sort(key=lambda record: record.offset)  # a job can wait for another of its key
+            partition.check_kept(f"{what} of {name}", rows_of(own), 0)
+
+    await run.log.commit_offset(f"{topic}-first", f"{topic}@0", 0)
+    with suppress(PartitionRequired):
+        async with run.log.consume(topic, group=f"{topic}-first"):
+            raise Difference(f"a group of {topic}@0 has entered the whole topic")
+    await delete(run, topic)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cute_logger.client import AsyncClient, SessionLost
+from cute_logger.replication.levels import AWAITED_VOTERS
 from cute_logger.testing.cluster import ProcessCluster
 from support.archives import following, until_archived
 from support.command import Finished, cute
@@ -51,9 +52,26 @@ async def restore(run: Run) -> None:
     cluster, node = run.new_cluster(), run.node()
     data = ("--data", cluster.data_of(node))
     await run.cute("backup", "restore", location, *data, *as_member(cluster, node))
+    await _check_waits_alone(run, cluster, node)
     await run.enter(cluster)
     await compare_all(run)
     await _check_resumes(run, cursor)
+
+
+async def _check_waits_alone(run: Run, cluster: ProcessCluster, node: str) -> None:
+    """Run the restored or recovered node by itself: it must name the others, and refuse writes."""
+    cluster.start(node)
+    try:
+        async with AsyncClient(cluster.url(node), timeout=DEADLINE_S) as log:
+            await log.streams("_none")  # it needs a leader
+            status = await log.cluster()
+        if (status.feature_level or 0) < AWAITED_VOTERS:
+            return
+        expect("the awaited voters", set(status.waits_for), cluster.raft.keys() - {node})
+        async with run.http.put(f"{cluster.url(node)}/v1/streams/too-early", json={}) as response:
+            expect("the refusal", (await response.json()).get("reason"), "awaiting_voters")
+    finally:
+        cluster.kill(node)
 
 
 async def _cursor_at_end(run: Run) -> str:
@@ -122,7 +140,14 @@ async def restore_to_moment(run: Run) -> None:
         with suppress(SessionLost):
             await log.read_log_page("*", later)
             require(False, f"the restored moment accepted the later cursor {later}")
+        if moment.location == location_of(run):
+            revived = await _lasting_tokens(log) - await _lasting_tokens(run.log)
+            expect("revoked tokens that are back", revived, set())
     run.counts["moments restored"] += 1
+
+
+async def _lasting_tokens(log: AsyncClient) -> set[str]:
+    return {each.name for each in await log.tokens() if each.expires_at is None}
 
 
 async def restore_to_spare(
@@ -169,5 +194,6 @@ async def force_recovery(run: Run) -> None:
     cluster = run.new_cluster()
     data = shutil.move(old.data_of(node), cluster.data_of(node))
     await run.cute("recover", "force", data, "--confirm", cluster_id, *as_member(cluster, node))
+    await _check_waits_alone(run, cluster, node)
     await run.enter(cluster)
     await _check_resumes(run, cursor)

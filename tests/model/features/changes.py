@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from time import time_ns
 from typing import Any
 
-from cute_logger.client import InvalidRequest
+from cute_logger.client import InvalidRequest, PartitionRequired
 from cute_logger.common.moments import END_MS
 from support.command import cute_here
 
@@ -49,7 +50,16 @@ async def move_group(run: Run) -> None:
     partitions = run.model.topic((await run.partition()).topic)
     time, timestamp = _choose_time(run, partitions)
     words = "group", "commit", "replayer", partitions[0].topic, time, "--all"
-    await _cute(run, *words, "--dry-run")
+    preview = await cute_here(*words, "--dry-run", "--server", ",".join(run.cluster.urls))
+    infos = [await run.log.stream(each.name) for each in partitions]
+    if timestamp and "removed by a trim" in preview.stderr:
+        trimmed = [each for each in infos if each.log_start_offset]
+        is_cut = any(timestamp < (each.trimmed_until or END_MS) for each in trimmed)
+        require(preview.code == 1 and is_cut, f"cute {words} was refused: {preview.stderr}")
+        return
+    require(preview.code == 0, f"cute {words} exited with {preview.code}: {preview.stderr}")
+    is_cut = any(0 < timestamp < (each.trimmed_until or 0) for each in infos)
+    require(not is_cut, f"cute {words} accepted a trimmed time")
     moves = (await _cute(run, *words))["positions"]
     for partition, move in zip(partitions, moves, strict=True):
         expect("old offset", move["old_offset"], partition.offsets.get("replayer"))
@@ -65,7 +75,9 @@ async def move_group(run: Run) -> None:
 @operation(is_retried=True)
 async def add_partitions(run: Run) -> None:
     """Raise a topic's total with the command or the client; a repetition adds nothing."""
-    partition = await run.partition(lambda each: len(run.model.topic(each.topic)) < 4)
+    partition = await run.partition(
+        lambda each: len(run.model.topic(each.topic)) < 4 and not each.compacts
+    )
     topic, after = partition.topic, await run.applied_index()
     total = min(4, len(run.model.topic(topic)) + run.random.randint(1, 2))
     run.note(f"{topic} to {total}")
@@ -79,7 +91,7 @@ async def add_partitions(run: Run) -> None:
 
     first, second = run.random.sample([with_command, with_client], 2)
     reported = await first()
-    run.model.add_partitions(topic, total, partition.config, after)
+    await run.note_added_partitions(topic, total, after)
     names = [each.name for each in run.model.topic(topic)]
     expect("partitions", reported, names)
     expect("partitions after a repetition", await second(), names)
@@ -88,16 +100,41 @@ async def add_partitions(run: Run) -> None:
         raise Difference(f"{topic} accepted fewer partitions")
 
 
+@operation(weight=0.5)
+async def retry_across_added_partitions(run: Run) -> None:
+    """Retry an append in a new partition, and copy another one there. Compaction is refused."""
+    topic = f"grown-{len(run.steps)}"
+    await run.create(topic, {"segment.bytes": 16_384})
+    (first,) = run.model.topic(topic)
+    contents = [Content(b"key", b"before")]
+    await run.append(first, contents, idempotency_key="before")
+    after = await run.applied_index()
+    await run.log.alter_stream(topic, partitions=2)
+    await run.note_added_partitions(topic, 2, after)
+    second = run.model.topic(topic)[1]
+    retried = await run.log.produce(second.name, contents[0].record(), idempotency_key="before")
+    expect(
+        "retry", (retried.stream, retried.first_offset, retried.duplicate), (first.name, 0, True)
+    )
+    for partition in (first, second):
+        await run.append(partition, [Content(b"key", b"copied")], idempotency_key="after")
+    with suppress(InvalidRequest):
+        await run.log.alter_stream(topic, {"cleanup.policy": "compact"}, partitions=3)
+        raise Difference(f"{topic} got compaction and partitions")
+
+
 @operation(is_retried=True)
 async def trim_by_time(run: Run) -> None:
     partitions = await _mutable_topic(run)
     time, timestamp = _choose_time(run, partitions)
     topic, compacts = partitions[0].topic, partitions[0].compacts
-    options = run.random.choice([(), ("--skip-state",)])
-    words = "stream", "trim", topic, "--before", time, *options
+    if time_ns() // 10**6 < timestamp < END_MS:  # a record's timestamp may be in the future
+        time, timestamp = "latest", END_MS
+    option = run.random.choice(["--include-state", "--skip-state"])
+    words = "stream", "trim", topic, "--before", time, option
     preview = await _cute(run, *words, "--dry-run")
     done = await _cute(run, *words, "--yes")
-    skipped = {topic: "compacted"} if options and compacts else {}
+    skipped = {topic: "compacted"} if option == "--skip-state" and compacts else {}
     expect("skipped streams", (preview["skipped"], done["skipped"]), (skipped, skipped))
     if skipped:
         return
@@ -135,7 +172,12 @@ async def alter_and_declare(run: Run) -> None:
 async def produce_and_delete_by_key(run: Run) -> None:
     topic = (await run.partition(lambda each: each.retention("ms") < 0)).topic
     key = f"shell-{run.random.randrange(4)}"
-    name = await run.log.partition(topic, key, after=await run.applied_index())
+    try:
+        name = await run.log.partition(topic, key, after=await run.applied_index())
+    except PartitionRequired:  # other operations choose partitions whatever the key
+        keys = [entry.row.key for each in run.model.topic(topic) for entry in each.entries]
+        require(any(key is not None for key in keys), f"{topic} has no keys, but routes none")
+        return
     partition = next(each for each in run.model.topic(topic) if each.name == name)
     words = "produce", topic, "--key", key, "--by-key", "--header=via=a", "--header=via=b"
     for option, value in ("--value=on", b"on"), ("--tombstone", None):

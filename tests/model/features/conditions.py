@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from cute_logger.client import (
     BeyondHighWatermark,
     ConditionFailed,
+    Gap,
     InvalidRequest,
     NoMatch,
     OffsetTrimmed,
@@ -20,7 +23,7 @@ from cute_logger.client import (
     UnknownStream,
 )
 
-from ..model import Partition, Row, require, short
+from ..model import Difference, Partition, Row, require, short
 from ..run import Run, operation
 from .indexes import (
     NULL,
@@ -60,17 +63,11 @@ def _outcomes(partition: Partition, after: int, conflicts: Conflict) -> set[bool
         verdict = conflicts(entry.row)
         if verdict and not entry.may_be_compacted:
             return {False}
-        if verdict is not False:
+        # After any tombstone has expired, a condition on a key without a record is refused.
+        has_expired = after >= 0 and entry.row.value is None and entry.may_be_compacted
+        if verdict is not False or has_expired:
             outcomes.add(False)
     return outcomes
-
-
-def _topic_outcomes(run: Run, partition: Partition, after: int, conflicts: Conflict) -> set[bool]:
-    """Like `_outcomes`, but a topic's plain name with `after=-1` covers all of its partitions."""
-    covers_all = after == -1 and partition.name == partition.topic
-    covered = run.model.topic(partition.topic) if covers_all else [partition]
-    each = [_outcomes(one, after, conflicts) for one in covered]
-    return {False} if {False} in each else set().union(*each)
 
 
 async def _attempt(
@@ -123,7 +120,7 @@ async def append_if_unchanged(run: Run) -> None:
     key, since = run.random.choice(run.contents.keys), _some_offset(run, partition)
 
     def outcomes() -> set[bool]:
-        return _topic_outcomes(run, partition, since, lambda row: row.key == key)
+        return _outcomes(partition, since, lambda row: row.key == key)
 
     await _attempt(run, partition, outcomes, only_if=Unchanged(key, since))
 
@@ -137,17 +134,15 @@ async def append_if_no_match(run: Run) -> None:
     if on != "key" and value[0] != NULL and run.random.random() < 0.5:
         query, condition = [[(name, [value])]], NoMatch(name, term_of(value, on), after)
         if on.startswith("value:") and value[0] != TEXT and run.random.random() < 0.5:
-            spelled = json.dumps(condition.eq)  # conflicts with the literal and with this string
-            query = [[(name, [value, (TEXT, spelled.encode())])]]
-            condition = NoMatch(name, spelled, after)
+            condition = NoMatch(name, json.dumps(condition.eq), after)  # it means the same
+        elif on.startswith("value:") and value[0] == TEXT:
+            query = [[(name, [value, (TEXT, condition.eq.encode())])]]  # also with its quotes
     else:
         query = some_query(run, partition)
         condition = NoMatch.any(*items_of(query, partition), after=after)
 
     def outcomes() -> set[bool]:
-        return _topic_outcomes(
-            run, partition, after, lambda row: matches(run.model, partition, query, row)
-        )
+        return _outcomes(partition, after, lambda row: matches(run.model, partition, query, row))
 
     await _attempt(run, partition, outcomes, only_if=condition)
 
@@ -160,10 +155,16 @@ async def decide_then_append(run: Run) -> None:
     seen = await run.log.query(
         partition.name, *items_of(query, partition), consistency="linearizable"
     )
+    removal = seen.condition._removal
+    if removal is not None and removal.is_trim:
+        with suppress(Gap):
+            await run.log.produce(partition.name, "", key="k", only_if=seen.condition)
+            raise Difference(f"a query that lacked trimmed records of {partition.name} was a guard")
+        seen = replace(seen, condition=replace(seen.condition, _removal=None))
     decisions = run.notes.setdefault("decisions", [])
     decisions.append((run.cluster, partition, dict(partition.indexes), query, seen))
     cluster, read, indexes, query, seen = run.random.choice(decisions[-4:])
-    partition = next((each for each in run.model.partitions if each.name == read.name), None)
+    partition = next((each for each in run.model.partitions if each.stored == read.stored), None)
     if partition is None:
         return
     if partition is not read or cluster is not run.cluster:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import suppress
+
+from cute_logger.client import InvalidRequest
 
 from ..compare import View, reader
-from ..model import Content, Partition, expect, rows_of
+from ..model import Content, Difference, Partition, expect, rows_of
 from ..run import Run, eventually, operation
 
 JOBS = 12
@@ -27,6 +30,7 @@ async def resend_dead_letters(run: Run) -> None:
         dismissed = unmarked.pop(run.random.randrange(len(unmarked)))
         expect("dismissed", await run.log.dismiss(dead.name, dismissed), [dismissed])
         *resent, until = unmarked
+        await _expect_refusal_beside_another_group(run, queue, dead, until)
         await _resend_concurrently(run, dead, until, kills_leader=kills_leader)
         expected = [dead.entries[offset].row.value for offset in resent]
         expect("resent jobs", await adopt_new_records(run, queue), expected)
@@ -50,6 +54,16 @@ async def _reject_new_jobs(run: Run, queue: Partition, dead: Partition) -> None:
     expect("rejected jobs", sorted(await adopt_new_records(run, dead)), sorted(values))
 
 
+async def _expect_refusal_beside_another_group(
+    run: Run, queue: Partition, dead: Partition, offset: int
+) -> None:
+    await run.log.commit_offset("bystanders", queue.name, 0)
+    with suppress(InvalidRequest):
+        await run.log.resend(dead.name, offset)
+        raise Difference(f"a resend reached another group of {queue.name}")
+    await run.log.delete_group("bystanders")
+
+
 async def _resend_concurrently(
     run: Run, dead: Partition, until: int, *, kills_leader: bool
 ) -> None:
@@ -57,7 +71,7 @@ async def _resend_concurrently(
     await run.read_metrics(leader)
     async with asyncio.TaskGroup() as tasks:
         for _ in range(3):
-            tasks.create_task(run.log.resend_all(dead.name, until=until))
+            tasks.create_task(run.log.resend_all(dead.name, until=until, all_groups=True))
             await asyncio.sleep(run.random.uniform(0, 0.02))
         if kills_leader:
             run.kill(leader)

@@ -23,16 +23,16 @@ async def take_digest(run: Run) -> None:
     """Keep a digest of each topic that is not compacted, as an auditor does."""
     for first in [each for each in run.model.partitions if not each.number]:
         try:
-            digest = await create_digest(run.log, first.name)
+            digest = await create_digest(run.log, first.topic)
         except InvalidRequest:
             require(first.compacts, f"{first.name} was refused a digest")
             continue
         require(not first.compacts, f"the compacted {first.name} got a digest")
-        topic = run.model.topic(first.name)
-        expect("digested partitions", [*digest.partitions], [each.name for each in topic])
+        topic = run.model.topic(first.topic)
+        expect("digested partitions", [*digest.partitions], [each.stored for each in topic])
         for each in topic:
             each.allow_removals()
-            ranges = digest.partitions[each.name]
+            ranges = digest.partitions[each.stored]
             if certain := [entry.row.offset for entry in each.entries if each.is_certain(entry)]:
                 require(ranges and ranges[0].start <= certain[0], f"{each.name}: a short digest")
                 expect(f"end of the digest of {each.name}", ranges[-1].end, each.end)
@@ -70,7 +70,7 @@ async def check_partial_digest(run: Run) -> None:
     lacking = f"partitions that the digest lacks were not compared: {topic}@1"
     await _expect_check(run, late, 0, lacking)
 
-    await run.log.trim(topic, end)
+    await run.log.trim(first.name, end)
     first.trim(end)
     await _expect_check(run, whole, 1, f"nothing was compared: {end} removed", lacking)
     await delete(run, topic)
@@ -89,7 +89,7 @@ async def _expect_check(run: Run, digest: StreamDigest, code: int, *warnings: st
 
 @reader
 async def kept_digests(view: View) -> None:
-    starts = {each.name: start for each, start in view.starts.items()}
+    starts = {each.stored: start for each, start in view.starts.items()}
     for first in view.kept:
         if first.digest is None or first.was_compacted:
             continue
@@ -121,7 +121,7 @@ async def append_times(view: View) -> None:
             expect(f"append time at {offset} of {partition.name}", times[offset], entry.append_time)
             packed[offset] = msgpack.packb([offset, times[offset], timestamp, key, value, pairs])
         digest = view.run.model.topic(partition.topic)[0].digest
-        for each in digest.partitions.get(partition.name, []) if digest else []:
+        for each in digest.partitions.get(partition.stored, []) if digest else []:
             if each.start in packed:
                 data = b"".join(packed[offset] for offset in range(each.start, each.end))
                 expect(f"{each} of {partition.name}", each.sha256, hashlib.sha256(data).hexdigest())

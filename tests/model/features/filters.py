@@ -6,7 +6,6 @@ import json
 import math
 import operator
 from collections import Counter
-from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
@@ -14,7 +13,16 @@ from ..compare import View, reader
 from ..contents import EPOCH_MS, SPAN_MS
 from ..model import Partition, Row, expect, rows_of, short
 from ..run import listed
-from .indexes import NUMBER, TEXT, Value, scalar_of, some_value, value_of, values_of
+from .indexes import (
+    TEXT,
+    Value,
+    equal_values,
+    numbers_in,
+    scalar_of,
+    some_value,
+    value_of,
+    values_of,
+)
 
 DIRECT = {
     "id": "value:/id",
@@ -37,41 +45,10 @@ def _decodes(text: bytes) -> bool:
     return text.decode(errors="replace").encode() == text
 
 
-def _numbers(on: str, values: list[Value]) -> list[Any]:
-    """Return the numbers among the values; in keys and headers, those that the texts spell."""
-    if on.startswith("value:"):
-        return [exact for rank, exact in values if rank == NUMBER]
-    spelled = []
-    for _, text in values:
-        with suppress(ValueError, RecursionError):
-            if text == text.strip():
-                spelled.append(json.loads(text.decode(), parse_int=_integer))
-    numbers = [each for each in spelled if type(each) in (int, float, Decimal)]
-    return [each for each in numbers if abs(each) < math.inf]
-
-
-def _integer(digits: str) -> int | Decimal:
-    """Parse an integer of any size: `int` refuses more than 4,300 digits."""
-    return int(digits) if len(digits) < 1_000 else Decimal(digits)
-
-
-def _numeric_texts(values: list[Value]) -> list[int | float]:
-    """Return the numbers that `~` finds in texts."""
-    numbers = []
-    for rank, text in values:
-        if rank == TEXT and len(text) <= 400 and {*text} <= {*b"0123456789+-.eE"}:
-            with suppress(ValueError):
-                numbers.append(int(text) if text.lstrip(b"+-").isdigit() else float(text))
-    return [number for number in numbers if abs(number) < math.inf]
-
-
-def _holds(on: str, found: list[Value], sign: str, values: list[Value]) -> bool:
-    if sign.startswith("~"):
-        numbers = _numbers(on, found) + _numeric_texts(found)
-        return any(COMPARISONS[sign[1:]](number, values[0][1]) for number in numbers)
-    if sign in COMPARISONS:
-        return any(COMPARISONS[sign](each, values[0][1]) for each in _numbers(on, found))
-    return bool({*found} & {*values}) == (sign == "=")
+def _holds(found: list[Value], sign: str, values: list[Value]) -> bool:
+    if (compare := COMPARISONS.get(sign.removeprefix("~"))) is not None:
+        return any(compare(each, values[0][1]) for each in numbers_in(found))
+    return bool({*found} & equal_values(values)) == (sign == "=")
 
 
 def _some_groups(view: View, partition: Partition, sources: dict[str, str]) -> list[list[Term]]:
@@ -81,7 +58,7 @@ def _some_groups(view: View, partition: Partition, sources: dict[str, str]) -> l
         name = random.choice(sorted(sources))
         values = [some_value(view.run, partition, sources[name]) for _ in range(2)]
         if random.random() < 0.3:
-            numbers = [each for each in _numbers(sources[name], values) if abs(each) < math.inf]
+            numbers = [each for each in numbers_in(values) if abs(each) < math.inf]
             bounds = [each for each in numbers if type(each) is not Decimal]  # too long to write
             sign = random.choice(["", "~"]) + random.choice([*COMPARISONS])
             return name, sign, [value_of(bounds[0] if bounds else 1)]
@@ -114,14 +91,19 @@ async def type_mismatches(view: View) -> None:
         found = [values_of(model, on, entry.row) for entry in kept]
         if None in found:
             continue
-        sign, number = view.random.choice(["=", "!=", ">="]), [value_of(503)]
-        wider = ("~>=", number) if sign == ">=" else (sign, [*number, value_of("503")])
-        differs = any(_holds(on, each, sign, number) != _holds(on, each, *wider) for each in found)
-        where = _text_of([[(on, sign, number)]])
+        sign, text, number = view.random.choice(["=", "!="]), [value_of("503")], [value_of(503)]
+        differing = [
+            entry.row
+            for entry, each in zip(kept, found, strict=True)
+            if _holds(each, sign, text) != _holds(each, sign, number)
+        ]
+        where = _text_of([[(on, sign, text)]])
         offered = await _offered_terms(view, partition, where)
         if not offered and sign == "=" and (on, "bloom") in partition.indexes.values():
             continue  # segments that a Bloom filter skips are only sampled
-        expected = [_text_of([[(on, *wider)]])] if differs else []
+        if not offered and sign == "=" and not any(b"503" in (r.value or b"") for r in differing):
+            continue  # the search for the text's bytes skips a number without them, as in msgpack
+        expected = [_text_of([[(on, sign, number)]])] if differing else []
         expect(f"terms offered for {where} in {partition.name}", offered, expected)
         view.run.counts["type mismatches"] += len(offered)
 
@@ -154,8 +136,7 @@ async def _check(view: View, partition: Partition, rows: list[Row]) -> None:
         if None in found.values():
             return None
         return any(
-            all(_holds(sources[n], found[n], sign, values) for n, sign, values in group)
-            for group in groups
+            all(_holds(found[n], sign, values) for n, sign, values in group) for group in groups
         )
 
     order, step = random.choice([("asc", 1), ("desc", -1)])

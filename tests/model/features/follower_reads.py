@@ -1,10 +1,9 @@
-"""Clients with `read_from`, and reads of another client's writes."""
+"""Clients with `read_from`, and default reads of another client's writes."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from time import monotonic
 
 from cute_logger.client import AsyncClient
 from cute_logger.client.internal import caller_of
@@ -13,8 +12,6 @@ from ..model import expect
 from ..run import DEADLINE_S, Run, observer, operation
 
 READS = 19
-PROMPT_S = 0.2
-"""Duration of a call below which it cannot have given up its wait for a lagging node."""
 
 
 @observer
@@ -50,17 +47,17 @@ async def read_own_writes(run: Run) -> None:
 
 
 @operation(is_retried=True)
-async def describe_own_write_at_another_node(run: Run) -> None:
-    """Append without `read_from`, and change the node, as a load balancer would."""
+async def read_write_of_another_client(run: Run) -> None:
+    """Append, and see that by default in a new client, which changes its node before each read."""
     partition = await run.partition()
     contents = run.some(partition)[:3]
     records = [content.record() for content in contents]
-    key = f"described-write-{len(run.steps)}-{partition.end}"
-    async with AsyncClient(run.cluster.urls, timeout=DEADLINE_S / 2) as log:
-        receipt = await log.produce(partition.name, records, idempotency_key=key)
+    key = f"other-write-{len(run.steps)}-{partition.end}"
+    async with AsyncClient(run.cluster.urls, timeout=DEADLINE_S / 2) as reader:
+        receipt = await run.log.produce(partition.name, records, idempotency_key=key)
         run.model.acknowledge(partition, contents, receipt)
-        caller_of(log).switch_node()
-        began = monotonic()
-        info = await log.stream(partition.name)
-        if monotonic() - began < PROMPT_S:
-            expect("the end in the description", info.high_watermark, partition.end)
+        info = await reader.stream(partition.name)
+        expect("the end in the description", info.high_watermark, partition.end)
+        caller_of(reader).switch_node()
+        page = await reader.read_page(partition.name, -1, limit=1)
+        expect("the end in a page", page.high_watermark, partition.end)

@@ -9,6 +9,7 @@ from math import inf
 from typing import Any
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.partitions import stored_name
 
 from ..compare import View, reader
 from ..contents import EPOCH_MS, SPAN_MS
@@ -21,7 +22,8 @@ def _located(model: Model, what: str, records: Sequence[Record]) -> list[tuple[P
     """Look up each record's entry in the model, and check the records' contents and order."""
     found = []
     for record, row in zip(records, rows_of(records), strict=True):
-        named = (each for each in reversed(model.history) if each.name == record.stream)
+        stored = stored_name(record.stream)  # the stream may have got partitions since the read
+        named = (each for each in reversed(model.history) if each.stored == stored)
         partition = next(each for each in named if each.created_after < record.index)
         where = f"{what}: {partition.name} at {row.offset}"
         require(row.offset < partition.end, f"{where} was never written")
@@ -39,7 +41,9 @@ def _located(model: Model, what: str, records: Sequence[Record]) -> list[tuple[P
 
 def _check_gaps(what: str, partition: Partition, missed: Sequence[Entry], pages: list[Any]) -> None:
     """Check that each missed record is in a reported gap, or may have been compacted away."""
-    gaps = [gap for page in pages for gap in page.gaps if gap.stream == partition.name]
+    # The gap of a deleted stream has the name of its successor, which may be a topic by now.
+    gaps = [gap for page in pages for gap in page.gaps]
+    gaps = [gap for gap in gaps if stored_name(gap.stream or "") == partition.stored]
     for entry in missed:
         index = entry.index or partition.created_after + 1
         require(
@@ -123,7 +127,7 @@ async def _check_pattern_group(view: View, name: str, group: PatternGroup) -> No
     expect(what, [(each.stream, each.offset) for each in info.streams], [(stream, group.after)])
 
     # Removed records may still count; `all_streams` has supplied the indexes of the others.
-    unread = {each: each.entries[group.ends.get(each, 0) :] for each in matching}
+    unread = {each: each.entries[group.ends.get(each, each.first) :] for each in matching}
     kept = [entry.index for each in matching for entry in view.kept.get(each, ())]
     written = [e.index or inf for each in matching if not each.is_deleted for e in unread[each]]
     least, most = (max([group.after, *indexes]) - group.after for indexes in (kept, written))
@@ -158,14 +162,14 @@ async def _check_false_gap(
     retained record.
     """
     inexact = {
-        each.name: each.created_after
+        each.stored: each.created_after
         for each in matching
         if (start := view.starts.get(each, 0)) and each.entries[start - 1].may_be_compacted
     }
     pages = view.log.read_log_pages(f"{group.prefix}*", group.after, on_gap="skip")
     gaps = [gap for page in await listed(pages) for gap in page.gaps]
     require(bool(gaps), f"{what}: the group has a gap, but its reader gets none")
-    false = [gap for gap in gaps if gap.through <= inexact.get(gap.stream, inf)]
+    false = [gap for gap in gaps if gap.through <= inexact.get(stored_name(gap.stream or ""), inf)]
     expect(f"{what}: gaps", false, [])
     view.run.counts["pattern groups with a false gap after compaction"] += 1
 
@@ -224,5 +228,6 @@ async def subscriber(run: Run) -> AsyncIterator[None]:
     got = {entry for _, entry in _located(run.model, "subscriber", flattened(pages))}
     for partition in run.model.history:
         partition.allow_removals()
-        missed = [each for each in partition.entries[known.get(partition, 0) :] if each not in got]
+        new = partition.entries[known.get(partition, partition.first) :]
+        missed = [each for each in new if each not in got]
         _check_gaps("subscriber", partition, missed, pages)

@@ -10,8 +10,9 @@ from .groups import ending_in_a_marker
 @operation(weight=0.5)
 async def consume_through_a_killed_leader(run: Run) -> None:
     source = await ending_in_a_marker(run)
+    name = run.model.name_of(source)
     start, found = source.offsets.get("billing", 0), []
-    async with run.log.consume(source.name, group="billing", on_gap="skip") as consumer:
+    async with run.log.consume(name, group="billing", on_gap="skip") as consumer:
         async for record in consumer:
             if not found:
                 leader = await run.leader()

@@ -80,7 +80,7 @@ async def _copy(run: Run, pattern: str, partitions: list[Partition], *, trims: b
     for partition in partitions:
         first = run.model.topic(partition.topic)[0]
         may_diverge = run.model.is_recreated(first) and partition not in copied
-        for error in errors[partition.name]:
+        for error in errors[partition.stored]:
             is_fine = error.startswith("gap: ") or (may_diverge and "--new-generation" in error)
             require(is_fine, f"the copy of {partition.name}: {error}")
     copied.update(partitions)
@@ -91,7 +91,7 @@ async def _copy(run: Run, pattern: str, partitions: list[Partition], *, trims: b
     require(listed.code == 0 or "has no history" in listed.stderr, f"verify: {listed.stderr}")
     generations = json.loads(listed.stdout)["generations"] if listed.stdout else []
     for partition in partitions:
-        result = results[partition.name]
+        result = results[partition.stored]
         own = (partition.topic, partition.number)
         _check_files(
             run, partition, [g for g in generations if (g["stream"], g["partition"]) == own]

@@ -99,7 +99,7 @@ async def _expire(volume: Volume) -> None:
     await volume.append(days=24)
     await (volume.trim() if volume.run.random.random() < 0.5 else volume.copy())
     days = volume.run.random.randrange(60, 90)
-    await volume.cute("history", "expire", volume.path, f"--older-than={days}d")
+    await volume.cute("history", "expire", volume.path, "*", f"--older-than={days}d")
     volume.expired_before = max(volume.expired_before, int(time.time() * 1000) - days * DAY_MS)
 
 

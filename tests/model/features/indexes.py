@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import json
+import math
 from contextlib import suppress
 from random import Random
 from typing import Any
 
-from cute_logger.client import UnknownIndex
+from cute_logger.client import InvalidRequest, UnknownIndex
 
 from ..compare import View, reader
 from ..contents import EPOCH_MS, SPAN_MS
-from ..model import Entry, Model, Partition, Row, expect, rows_of, short
+from ..model import Difference, Entry, Model, Partition, Row, expect, rows_of, short
 from ..run import Run, listed, operation
 
 SOURCES = ["key", "header:h", "header:tags[]", "value:/id", "value:/tags/*"]
@@ -44,6 +45,23 @@ def term_of(value: Value, on: str) -> Any:
     return json.dumps(scalar) if on.startswith("value:") and value[0] == TEXT else scalar
 
 
+def equal_values(values: list[Value]) -> set[Value]:
+    """Return the values that a term matches: a scalar other than text also matches its text."""
+    spelled = (json.dumps(scalar_of(each, "value:")) for each in values if each[0] != TEXT)
+    return {*values, *map(value_of, spelled)}
+
+
+def numbers_in(values: list[Value]) -> list[Any]:
+    """Return the numbers among the values, and those that the texts spell."""
+    numbers = []
+    for rank, text in values:
+        if rank == TEXT and len(text) <= 400 and {*text} <= {*b"0123456789+-.eE"}:
+            with suppress(ValueError):
+                numbers.append(int(text) if text.lstrip(b"+-").isdigit() else float(text))
+    finite = [number for number in numbers if abs(number) < math.inf]
+    return finite + [exact for rank, exact in values if rank == NUMBER]
+
+
 def values_of(model: Model, on: str, row: Row) -> list[Value] | None:
     """Return the values that an index on `on` has for a record; None if the manual does not say."""
     if on == "key":
@@ -71,7 +89,7 @@ def _elements(header: str | bytes | None) -> list[Value] | None:
     try:
         elements = json.loads(header) if header.startswith("[") else [header]
         return [(TEXT, element.encode()) for element in elements]
-    except (ValueError, RecursionError, AttributeError):
+    except ValueError, RecursionError, AttributeError:
         return None
 
 
@@ -115,7 +133,9 @@ def matches(model: Model, partition: Partition, query: Query, row: Row) -> bool 
     }
     if None in found.values():
         return None
-    return any(all(set(found[name]) & set(values) for name, values in item) for item in query)
+    return any(
+        all(set(found[name]) & equal_values(values) for name, values in item) for item in query
+    )
 
 
 @operation(weight=5, is_retried=True)
@@ -173,8 +193,9 @@ def _bounds(random: Random, first: Value, second: Value, on: str) -> dict[str, V
 
 
 def _is_within(value: Value, bounds: dict[str, Value]) -> bool:
+    if "eq" in bounds:
+        return value in equal_values([bounds["eq"]])
     tests = {
-        "eq": lambda bound: value == bound,
         "ge": lambda bound: value >= bound,
         "lt": lambda bound: value < bound,
         "prefix": lambda bound: value[1].startswith(bound[1]),
@@ -186,20 +207,28 @@ async def _search(
     view: View, partition: Partition, kept: list[Entry], name: str, bounds: dict[str, Value]
 ) -> None:
     on, is_desc = partition.indexes[name][0], view.random.random() < 0.5
-    hits, unspecified = [], set()
+    hits, unspecified, texts = [], set(), []
     for entry in kept:
         values = values_of(view.run.model, on, entry.row)
         if values is None:
             unspecified.add(entry.row.offset)
         elif within := [value for value in values if _is_within(value, bounds)]:
-            hits.append((max(within) if is_desc else min(within), entry.row))
+            first = bounds.get("eq") or (max(within) if is_desc else min(within))
+            hits.append((first, entry.row))
+        texts += [value for value in values or () if value[0] == TEXT]
     expected = [row for _, row in sorted(hits, reverse=is_desc)]
     terms = {
         bound: scalar_of(value, on) if bound == "prefix" else term_of(value, on)
         for bound, value in bounds.items()
     }
     order, limit = "desc" if is_desc else "asc", view.random.choice([3, 500])
-    records = await listed(view.log.search(partition.name, name, order=order, limit=limit, **terms))
+    search = view.log.search(partition.name, name, order=order, limit=limit, **terms)
+    if "eq" not in bounds and any(_is_within((NUMBER, each), bounds) for each in numbers_in(texts)):
+        with suppress(InvalidRequest):
+            await listed(search)
+            raise Difference(f"a search of {partition.name}, {short(terms)}, missed a text")
+        return
+    records = await listed(search)
     found = [row for row in rows_of(records) if row.offset not in unspecified]
     if any(rank == TEXT and len(exact) >= SORTED_BYTES for (rank, exact), _ in hits):
         found, expected = sorted(found), sorted(expected)

@@ -23,10 +23,11 @@ def _is_delayed(row: Row) -> bool:
 async def delay_job(run: Run) -> None:
     """Append a job that is due in a moment, or in a year, under a key of its own."""
     partition = await run.partition(lambda each: each.retention("ms") < 0)
+    name = run.model.name_of(partition)
     key, delay_ms = b"due %d" % len(run.steps), run.random.choice([200, YEAR_MS])
     earliest = time.time() * 1000 + delay_ms
-    receipt = await run.log.produce(partition.name, b"", key=key, delay=delay_ms / 1000)
-    (record,) = await run.log.read(partition.name, receipt.first_offset, limit=1)
+    receipt = await run.log.produce(name, b"", key=key, delay=delay_ms / 1000)
+    (record,) = await run.log.read(name, receipt.first_offset, limit=1)
     due = record.headers[NOT_BEFORE]
     require(int(due) >= earliest, f"a delay of {delay_ms} ms ends at {due}, before {earliest}")
     run.model.acknowledge(partition, [Content(key, b"", ((NOT_BEFORE, due),))], receipt)
@@ -36,17 +37,19 @@ async def delay_job(run: Run) -> None:
 async def work(run: Run) -> None:
     """Process all due jobs; either one becomes a dead letter, or the last writes results."""
     queue = await ending_in_a_marker(run)
+    name = run.model.name_of(queue)
     target = await run.partition(
         lambda each: each.topic != queue.topic and not each.compacts and each.retention("ms") < 0
     )
+    target_name = run.model.name_of(target)
     queue.allow_removals()
     entries = filter(queue.is_certain, queue.entries)
     waiting = {each.row.offset for each in entries if not _is_delayed(each.row)} - queue.done
     failing = run.random.choice([None, *sorted(waiting)[:-1]])
-    options = {"attempts": 1, "dead_letters": target.name}
+    options = {"attempts": 1, "dead_letters": target_name, "on_gap": "skip"}
     target.marks = target.marks or {}
     results, receipt, last_of_key = run.some(target)[:2], None, {}
-    async with run.log.work(queue.name, group="workers", **options) as worker:
+    async with run.log.work(name, group="workers", **options) as worker:
         async for job in worker:
             (row,) = rows_of([job.record])
             _check_job(queue, row, last_of_key)
@@ -54,7 +57,7 @@ async def work(run: Run) -> None:
                 if row.offset == failing:
                     raise ValueError("this job fails \ud83d")
                 if row.offset == queue.end - 1 and failing is None:
-                    appends = [TxAppend(target.name, [each.record() for each in results])]
+                    appends = [TxAppend(target_name, [each.record() for each in results])]
                     (receipt,) = (await worker.transact(job, appends)).appends
             waiting.discard(row.offset)
             if not waiting:
@@ -63,22 +66,23 @@ async def work(run: Run) -> None:
         run.model.acknowledge(target, results, receipt)
     if failing is not None:
         await _adopt_dead_letter(run, queue.entries[failing].row, target)
-    async with run.log.work(queue.name, group="workers", until_empty=True) as worker:
+    async with run.log.work(name, group="workers", until_empty=True, on_gap="skip") as worker:
         async for job in worker:  # only jobs that the model allows to have been removed
             async with job:
                 pass
             _check_job(queue, *rows_of([job.record]), last_of_key)
     if not any(_is_delayed(each.row) for each in queue.entries):
-        await run.log.wait_for_jobs(queue.name, "workers")
+        await run.log.wait_for_jobs(name, "workers")
 
 
 @operation(is_retried=True)
 async def append_for_waiting_worker(run: Run) -> None:
     """Append jobs while a worker is waiting, so that each is assigned in its own append's entry."""
     queue = await ending_in_a_marker(run)
+    name = run.model.name_of(queue)
     queue.allow_removals()
     last_of_key: dict = {}
-    async with run.log.work(queue.name, group="workers") as worker:
+    async with run.log.work(name, group="workers", on_gap="skip") as worker:
 
         async def work_until(offset: int) -> None:
             due = {each.row.offset for each in queue.entries[:offset] if queue.is_certain(each)}
@@ -100,17 +104,18 @@ async def append_for_waiting_worker(run: Run) -> None:
 async def rerun_beside_another_queue(run: Run) -> None:
     """Lose the response with a job; its only attempt then awaits a worker of the same process."""
     queue = await ending_in_a_marker(run)
-    groups = [f"{name}-{len(run.steps)}" for name in ("rerun", "beside")]
+    name = run.model.name_of(queue)
+    groups = [f"{kind}-{len(run.steps)}" for kind in ("rerun", "beside")]
     letters = await run.partition(lambda each: each.topic != queue.topic)
     letters.marks = letters.marks or {}
     for group in groups:
-        await run.log.commit_offset(group, queue.name, queue.end - 1)
-    exchange = run.log.work(queue.name, group=groups[0], ttl=0.001)._exchange
+        await run.log.commit_offset(group, name, queue.end - 1)
+    exchange = run.log.work(name, group=groups[0], ttl=0.001)._exchange
     while not (await exchange.send_reports([], take=1, is_ahead=True, wait_s=1)).jobs:
         pass
     async with (
-        run.log.work(queue.name, group=groups[0], attempts=1, dead_letters=letters.name) as first,
-        run.log.work(queue.name, group=groups[1]) as second,
+        run.log.work(name, group=groups[0], attempts=1, dead_letters=letters.name) as first,
+        run.log.work(name, group=groups[1]) as second,
         await anext(first) as rerun,
         await anext(second) as beside,
     ):
@@ -118,7 +123,7 @@ async def rerun_beside_another_queue(run: Run) -> None:
     expect("a rerun", rows_of([rerun.record, beside.record]), [queue.entries[-1].row] * 2)
     expect("attempt of a rerun", (rerun.is_suspect, rerun.attempt), (True, 1))
     for group in groups:
-        expect(f"offset of {group}", await run.log.committed_offset(group, queue.name), queue.end)
+        expect(f"offset of {group}", await run.log.committed_offset(group, name), queue.end)
         await run.log.delete_group(group)
 
 
@@ -138,7 +143,8 @@ async def _adopt_dead_letter(run: Run, job: Row, target: Partition) -> None:
     """Check the dead letter, which the cluster wrote, and add it to the model."""
 
     async def arrived() -> None:
-        page = await run.log.read_page(target.name, target.end, consistency="linearizable")
+        name = run.model.name_of(target)
+        page = await run.log.read_page(name, target.end, consistency="linearizable")
         expect(f"dead letters in {target.name}", len(page.records), 1)
         letters.extend(rows_of(page.records))
 

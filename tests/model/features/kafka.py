@@ -167,7 +167,10 @@ async def kafka_large_transaction(run: Run) -> None:
 
 @operation(weight=0.5)
 async def add_partition(run: Run) -> None:
-    await extend_topic(run, await run.partition(lambda each: len(run.model.topic(each.topic)) < 3))
+    partition = await run.partition(
+        lambda each: len(run.model.topic(each.topic)) < 3 and not each.compacts
+    )
+    await extend_topic(run, partition)
 
 
 async def extend_topic(run: Run, partition: Partition) -> None:
@@ -182,7 +185,7 @@ async def extend_topic(run: Run, partition: Partition) -> None:
         require(result["error"] in (0, INVALID_PARTITIONS), f"CreatePartitions: {result}")
 
     await eventually(add)
-    run.model.add_partitions(partition.topic, count, partition.config, after)
+    await run.note_added_partitions(partition.topic, count, after)
 
 
 @reader

@@ -8,9 +8,9 @@ from support.consumer_protocol import Member
 from support.kafka import kafka, of, one
 
 from ..model import expect, require
-from ..run import Run, eventually, operation
+from ..run import SUBSCRIBERS, Run, eventually, operation
 
-GROUP = "followers"
+GROUP = SUBSCRIBERS
 NOT_COORDINATOR = 16
 STALE_MEMBER_EPOCH = 113
 

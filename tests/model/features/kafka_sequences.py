@@ -1,4 +1,4 @@
-"""Kafka transactions whose batches skip sequences after an abort, and overtake each other."""
+"""Kafka transactions whose batches skip sequences after an abort, and overtake or repeat others."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
-from support.kafka import kafka, of, one
+from support.kafka import batch, kafka, of, one
 from support.waiting import until
 
 from ..contents import stamped
@@ -18,10 +18,11 @@ from .faults import transfer_leadership
 
 RETRIABLE = (6, 7, 14, 16)
 """NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT, COORDINATOR_LOAD_IN_PROGRESS and NOT_COORDINATOR."""
+OUT_OF_ORDER = 45
 NAME = {"transactional_id": "overtaker"}
 
 
-async def _attempt(run: Run, request: str, **fields: Any) -> dict[str, Any] | None:
+async def _attempt(run: Run, request: str, error: int = 0, **fields: Any) -> dict[str, Any] | None:
     """Send a request to the leader; return its result, or None if it has to be retried."""
     address = "127.0.0.1", run.cluster.http[await run.leader()]
     with suppress(OSError, asyncio.IncompleteReadError):
@@ -29,7 +30,7 @@ async def _attempt(run: Run, request: str, **fields: Any) -> dict[str, Any] | No
             response = await end.ask(request, **NAME, **fields)
         result = one(response["topics"]) if "topics" in response else response
         if result["error"] not in RETRIABLE:
-            expect(f"the error of {request}", result["error"], 0)
+            expect(f"the error of {request}", result["error"], error)
             return result
     return None
 
@@ -81,3 +82,27 @@ async def kafka_overtaking(run: Run) -> None:
             run.model.write([(partition, content) for content in contents])
         else:
             sequence += random.choice([0, 4])  # some clients count batches that they never sent
+
+
+@operation(weight=0.5)
+async def kafka_reused_sequence(run: Run) -> None:
+    """Repeat a batch's sequence with another record, and commit after a topic's deletion."""
+    partition, side = await run.partition(), f"side-{len(run.steps)}"
+    new = {"producer_id": -1, "producer_epoch": -1}
+    registered = await _retry(run, "InitProducerId", transaction_ms=600_000, **new)
+    holder = {field: registered[field] for field in new}
+    topics = [{"name": partition.topic, "partitions": [partition.number]}]
+    await _retry(run, "AddPartitionsToTxn", **holder, topics=topics)
+    content = _content(run, partition)
+    other = stamped(run.random, Content(content.key, b"other than " + (content.value or b"")[:9]))
+    first = _produce_fields(partition, content, *holder.values(), 0)
+    await _retry(run, "Produce", **first)
+    reused = _produce_fields(partition, other, *holder.values(), 0)
+    await _retry(run, "Produce", error=OUT_OF_ORDER, **reused)
+    await _retry(run, "Produce", **first)  # the transaction may commit again
+    await run.log.create_stream(side)
+    records = [batch(b"dropped", producer=(*holder.values(), 0), is_transactional=True)]
+    await _retry(run, "Produce", **first | {"topics": of(side, records=records)})
+    await run.log.delete_stream(side)
+    await _retry(run, "EndTxn", **holder, commits=True)
+    run.model.write([(partition, content)])

@@ -85,7 +85,7 @@ async def _expect_exhausted(run: Run, expected: bool) -> None:
 async def _expect_refused_group(run: Run) -> None:
     """Probe the leader's admission, which notices exhaustion only at its next poll."""
     try:
-        await _expect_refusal(run.log.commit_offset(BALLAST, BALLAST, 0))
+        await _expect_refusal(run.log.commit_offset(BALLAST, f"{BALLAST}@0", 0))
     except Difference:
         await run.log.delete_group(BALLAST)
         raise

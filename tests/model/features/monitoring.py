@@ -27,7 +27,7 @@ async def waiting_times(view: View) -> None:
     for partition in filter(_loses_only_to_trims, view.kept):
         for group, offset in partition.offsets.items():
             what = f"waiting time of {group} in {partition.name}"
-            wait_ms = waits.get((group, partition.name))
+            wait_ms = waits.get((group, view.run.model.name_of(partition)))
             unread = partition.entries[max(offset, partition.start) :]
             if not unread:
                 expect(what, wait_ms, 0)
@@ -46,9 +46,9 @@ async def lose_unread_records(run: Run) -> None:
     offset = run.random.randint(0, partition.end)
     before = run.random.randint(0, partition.end)
     lost = max(0, before - max(offset, partition.start))
-    await run.log.commit_offset("monitored", partition.name, offset)
+    await run.log.commit_offset("monitored", run.model.name_of(partition), offset)
     term = (await run.log.cluster()).term
-    await run.log.trim(partition.name, before)
+    await run.log.trim(run.model.name_of(partition), before)
     partition.trim(before)
 
     async def expect_series() -> None:

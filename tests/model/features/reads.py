@@ -13,7 +13,7 @@ from cute_logger.client import UnknownKey
 
 from ..compare import View, reader
 from ..contents import EPOCH_MS, SPAN_MS
-from ..model import Difference, Entry, Row, expect, rows_of
+from ..model import Difference, Entry, Row, expect, require, rows_of
 from ..run import listed
 
 
@@ -100,6 +100,35 @@ async def between_times(view: View) -> None:
         found = await listed(view.log.read_iter(partition.name, page_records=size, **options))
         what = f"{partition.name} in the times [{since}, {until}), key {key!r:.40} {order}"
         expect(what, rows_of(found), wanted[::step])
+
+
+@reader
+async def until_time(view: View) -> None:
+    for partition, kept in view.kept.items():
+        until = EPOCH_MS + view.random.randrange(SPAN_MS)
+        wanted = [row for row in rows(kept) if row.timestamp < until]
+        order, step = view.random.choice([("asc", 1), ("desc", -1)])
+        what, options = f"{partition.name} until {until} {order}", {"order": order}
+        found = await listed(view.log.read_iter(partition.name, stop=str(until), **options))
+        expect(what, rows_of(found), wanted[::step])
+        alone = partition.name if partition.in_topic else f"{partition.name}@0"
+        found = await view.log.read_log(alone, until=str(until), on_gap="skip", **options)
+        expect(f"{what} in the global order", rows_of(found), wanted[::step])
+
+
+@reader
+async def trimmed_ranges(view: View) -> None:
+    """A count is refused exactly if it starts before `trimmed_until`, which follows a record."""
+    for partition in view.kept:
+        until = (await view.log.stream(partition.name)).trimmed_until
+        if not until:
+            continue
+        newest = max(entry.row.timestamp for entry in partition.entries[: view.starts[partition]])
+        require(until <= newest + 1, f"{partition.name} is trimmed until {until}, not {newest}")
+        for since, status in (until - 1, 410), (until, 200):
+            url = f"{view.url}/v1/streams/{partition.name}/counts?from_time={since}"
+            async with view.run.http.get(url) as response:
+                expect(f"status of a count of {partition.name}", response.status, status)
 
 
 @reader

@@ -15,7 +15,7 @@ from .streams import delete
 
 
 async def _create_positions(run: Run, partition: Partition) -> Partition:
-    name = f"{partition.name.replace('@', '.at.')}.positions"
+    name = f"{partition.stored.replace('@', '.at.')}.positions"
     if run.model.topic(name):  # restored from a backup
         await delete(run, name)
     await run.create(name, {"cleanup.policy": "compact"})
@@ -134,4 +134,29 @@ async def ship_journal(run: Run) -> None:
         stored.sort(key=lambda each: each.partition(".")[0])  # only a host's order is fixed
         require(stored == texts, f"expected the entries {texts}, got {stored}")
         run.model.write([*each_to(kept, await _appended(run, kept)), *each_to(partition, contents)])
+    await delete(run, kept.name)
+
+
+@operation(weight=0.5)
+async def ship_unseen_rotations(run: Run) -> None:
+    """Ship a log that rotates twice between two runs, and whose lines have an invalid byte."""
+    partition = await run.partition(lambda each: not each.compacts)
+    path = run.folder / f"ship-{len(run.steps)}" / "app.log"
+    path.parent.mkdir()
+    kept, method = await _create_positions(run, partition), run.random.choice(ROTATIONS)
+    contents = []
+    for generation in range(3):
+        seconds = (EPOCH_MS + run.random.randrange(SPAN_MS)) // 1000
+        at = f"{datetime.fromtimestamp(seconds, UTC):%FT%TZ}"
+        text = f"{at} ERROR {generation} {'x' * 1024} caf"
+        path.write_bytes(text.encode() + b"\xe9\n")
+        line = {"time": at, "level": "ERROR", "message": rf"{text}\xe9", "recoded": True}
+        value = json.dumps(line | {"host": "h", "file": str(path)}, separators=(",", ":")).encode()
+        contents.append(Content(None, value, (("level", "ERROR"),), seconds * 1000))
+        if generation != 1:
+            await run.cute("ship", partition.name, path, "--host=h")
+            positions = await _appended(run, kept)
+            run.model.write([*each_to(kept, positions), *each_to(partition, contents)])
+            contents = []
+        rotate_to(path, f"app-{generation}.log", method)
     await delete(run, kept.name)

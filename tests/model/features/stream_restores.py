@@ -1,7 +1,8 @@
 """`cute backup restore-stream` with each option, by the real command.
 
 If the command exits with 0 and prints no warning, the result must equal the model, even after
-retention has run. Otherwise each restored partition must be a contiguous part of its source.
+retention has run. Otherwise each restored partition must be a contiguous part of its source, at
+the same offsets.
 """
 
 from __future__ import annotations
@@ -10,20 +11,22 @@ import asyncio
 import copy
 import re
 import time
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from cute_logger.client import StreamExists
 from support.archives import until_archived
 from support.command import cute
 
-from ..model import Content, Partition, expect, require, rows_of
+from ..model import Content, Partition, Row, expect, require, rows_of
 from ..run import Run, eventually, listed, operation
 from .backups import backup, location_of
 from .streams import LAG_MS, delete
 
 REFUSAL = re.compile(r"is in a gap|no backup|is damaged|is missing|are missing|cannot be read")
 """Valid reasons for a restore to fail: some clusters keep almost no log, and files get damaged."""
+REPEATED = "--even-if-repeated"
 
 
 async def _moment() -> str:
@@ -37,14 +40,11 @@ async def _moment() -> str:
 def _saved(partition: Partition, start: int, end: int) -> Partition:
     """Return the partition that a restore of the offsets `[start, end)` gives."""
     saved = copy.copy(partition)
-    saved.entries, saved.config = partition.entries[start:end], dict(partition.config)
-    saved.indexes = dict(partition.indexes)
-    saved.offsets = {group: max(0, offset - start) for group, offset in partition.offsets.items()}
-    saved.done = {offset - start for offset in partition.done if offset >= start}
+    saved.start, saved.entries = start, partition.entries[:end]
+    saved.config, saved.indexes = dict(partition.config), dict(partition.indexes)
+    saved.offsets, saved.done = dict(partition.offsets), set(partition.done)
     if partition.marks is not None:
-        saved.marks = {
-            at - start: state for at, state in partition.marks.items() if start <= at < end
-        }
+        saved.marks = {at: state for at, state in partition.marks.items() if start <= at < end}
     return saved
 
 
@@ -52,9 +52,11 @@ def _saved_topic(run: Run, topic: str) -> list[Partition]:
     return [_saved(each, each.start, each.end) for each in run.model.topic(topic)]
 
 
-async def _contents(run: Run, name: str) -> list[Content]:
+async def _offsets_and_rows(run: Run, name: str) -> tuple[range, list[Row]]:
+    """Return a partition's range from its log start to its high watermark, and its records."""
+    page = await run.log.read_page(name, -1, limit=1, consistency="linearizable")
     rows = rows_of(await listed(run.log.read_iter(name, consistency="linearizable")))
-    return [Content(*row[1:]) for row in rows]
+    return range(page.log_start_offset, page.high_watermark), rows
 
 
 async def _restore(
@@ -69,7 +71,12 @@ async def _restore(
     if not location:
         await until_archived(Path(location := location_of(run)), run.log)
     after = await run.applied_index()
-    done = await cute("backup", "restore-stream", location, *words, "--server", _servers(run))
+    command = ["backup", "restore-stream", location, *words, "--server", _servers(run)]
+    done = await cute(*command)
+    if done.code == 1 and REPEATED in done.stderr:
+        require("(@" in done.stderr, f"the refusal names no group: {done.stderr}")
+        run.counts["stream restores that a group on a pattern gets again"] += 1
+        done = await cute(*command, REPEATED)
     is_refused = done.code == 1 and REFUSAL.search(done.stderr) and "Traceback" not in done.stderr
     require(done.code == 0 or is_refused, f"restore-stream exited with {done.code}: {done.stderr}")
     warnings = re.findall(r"^warning: (?!group |open dead letters ).*", done.stderr, re.MULTILINE)
@@ -88,25 +95,45 @@ async def _restore(
         run.model.add_partitions(topic, count, sources[0].config, after)
         parts = []
         for source, new in zip(sources, run.model.topic(topic), strict=False):
-            got = await _contents(run, new.name)
-            wanted = [Content(*entry.row[1:]) for entry in source.entries]
+            offsets, got = await _offsets_and_rows(run, new.name)
             if is_exact:
+                expect(f"offsets of {new.name}", offsets, range(source.start, source.end))
+                wanted = [entry.row for entry in source.entries[source.start :]]
                 expect(f"the restored {new.name}", got, wanted)
-            parts += [(new, content) for content in got]
+            rows = _original_rows(run, source.stored, new.name, offsets, got)
+            parts += [(new, Content(*row[1:])) for row in rows]
+            new.first = offsets.start
+            new.trim(offsets.start)
             new.indexes, new.offsets, new.done = source.indexes, source.offsets, source.done
             new.marks = source.marks
-            _check_is_part(run, source.name, new.name, got)
         run.model.write(parts)
-        if not is_exact:
+        if is_exact:
+            await check_key_order(run, topic, sources)
+        else:
             await delete(run, topic)
     return is_exact
 
 
-def _check_is_part(run: Run, source: str, name: str, got: list[Content]) -> None:
-    namesakes = (each for each in run.model.history if each.name == source)
-    wholes = ([Content(*entry.row[1:]) for entry in each.entries] for each in namesakes)
-    slices = (whole[at : at + len(got)] for whole in wholes for at in range(len(whole) + 1))
-    require(got in slices, f"the restored {name} is not a part of {source}")
+async def check_key_order(run: Run, copy: str, sources: Sequence[Partition]) -> None:
+    """Check that each key of a copy, whose offsets index `sources`, is in the order of writes."""
+    writes = defaultdict[bytes, list[int]](list)
+    for record in await run.log.read_log(copy, consistency="linearizable"):
+        if record.key is not None:
+            source = sources[int(record.stream.partition("@")[2] or 0)]
+            writes[record.key].append(source.entries[record.offset].write)
+    for key, found in writes.items():
+        expect(f"order of the key {key[:20]!r} in {copy}", found, sorted(found))
+
+
+def _original_rows(run: Run, source: str, name: str, offsets: range, got: list[Row]) -> list[Row]:
+    """Return all rows up to the end of a restored partition, of a source that it is a part of."""
+    namesakes = (each for each in reversed(run.model.history) if each.stored == source)
+    wholes = ([entry.row for entry in each.entries[: offsets.stop]] for each in namesakes)
+    fitting = [
+        rows for rows in wholes if len(rows) == offsets.stop and rows[offsets.start :] == got
+    ]
+    require(fitting, f"the restored {name} is not a part of {source}")
+    return fitting[0]
 
 
 def _servers(run: Run) -> str:
@@ -144,8 +171,10 @@ async def _trim(run: Run, partition: Partition) -> None:
 
 @operation(weight=0.3)
 async def restore_deleted_stream(run: Run) -> None:
-    """Delete a topic and restore it; offsets restart at 0, and groups and jobs shift to match."""
+    """Delete a topic and restore it with its offsets, idempotency keys, groups and jobs."""
     topic, location = await _known_topic(run), str(run.folder / f"step-{len(run.steps)}")
+    partition, key = run.random.choice(run.model.topic(topic)), f"restored-{len(run.steps)}"
+    receipt = await run.append(partition, contents := run.some(partition), idempotency_key=key)
     expected = {topic: _saved_topic(run, topic)}
     config = (await run.log.stream(topic)).config
     limit = config["max.message.bytes"]
@@ -161,6 +190,9 @@ async def restore_deleted_stream(run: Run) -> None:
     expect("the restored limit", (await run.log.stream(topic)).config["max.message.bytes"], 1)
     expect("the first limit is accepted", await _is_accepted(run, topic, config), was_accepted)
     await run.log.alter_stream(topic, {"max.message.bytes": limit})
+    records = [content.record() for content in contents]
+    again = await run.log.produce(partition.name, records, idempotency_key=key)
+    expect("the retry", (again.duplicate, again.first_offset), (True, receipt.first_offset))
 
 
 async def _is_accepted(run: Run, topic: str, config: Mapping[str, int | str | bool]) -> bool:

@@ -175,12 +175,12 @@ def _check_removals(view: View) -> None:
 @reader
 async def stream_list(view: View) -> None:
     found = {each.name: each for each in await view.log.streams() if each.name[0] != "_"}
-    expect("streams", sorted(found), sorted(partition.name for partition in view.kept))
+    expect("streams", sorted(found), sorted(partition.stored for partition in view.kept))
     matching = [name for name in found if name.partition("@")[0] == "stock" or name[0] == "o"]
     listed = await view.log.streams("o*,stock")
     expect("streams by pattern", [each.name for each in listed], matching)
     for partition, start in view.starts.items():
-        info = found[partition.name]
+        info = found[partition.stored]
         got = (info.log_start_offset, info.high_watermark)
         expect(f"bounds of {partition.name}", got, (start, partition.end))
         got = {name: str(info.config[name]) for name in partition.config}

@@ -72,30 +72,37 @@ async def by_text(view: View) -> None:
 async def all_partitions(view: View) -> None:
     model = view.run.model
     for first in (each for each in view.kept if not each.number):
-        rows = {each.name: [e.row for e in view.kept[each]] for each in model.topic(first.name)}
+        rows = {each.name: [e.row for e in view.kept[each]] for each in model.topic(first.topic)}
         query = some_query(view.run, first) if first.indexes else [[]]
         options = view.random.choice([{}, _some_text(view, rows[first.name])])
         items, limit = items_of(query, first), view.random.choice([7, 500])
-        pages = view.log.query_pages(first.name, items, partition="all", limit=limit, **options)
+        partition = view.random.choice([None, "all"]) if first.in_topic else "all"
+        pages = view.log.query_pages(
+            first.topic, items, partition=partition, limit=limit, **options
+        )
         records = [record for page in await listed(pages) for record in page.records]
         for name, own in rows.items():
             own = _having(own, options) if options else own
             verdicts = {row.offset: matches(model, first, query, row) for row in own}
-            found = rows_of([each for each in records if each.stream == name])
+            found = rows_of([each for each in records if (each.stream or first.topic) == name])
             found = [row for row in found if verdicts.get(row.offset, 0) is not None]
             what = f"{name} in a query of its topic, {short(items)} {short(options)}"
             expect(what, found, [row for row in own if verdicts[row.offset]])
-        await _check_newest(view, first.name, rows)
+        await _check_newest(view, first.topic, rows)
 
 
 async def _check_newest(view: View, topic: str, rows: dict[str, list[Row]]) -> None:
     key = view.random.choice([each for each in view.run.contents.keys if each])
     last = {name: row for name, own in rows.items() for row in own if row.key == key}
-    latest = max(last.items(), key=lambda each: each[1].timestamp, default=None)
+    entries = {each.name: each.entries for each in view.run.model.topic(topic)}
+    writes = {name: entries[name][row.offset].write for name, row in last.items()}
+    # The model has no order between the partitions of one write.
+    newest = [(name, row) for name, row in last.items() if writes[name] == max(writes.values())]
     what = f"newest of {key!r:.40} in all of {topic}"
     try:
         record = await view.log.get(topic, key, partition="all")
     except UnknownKey:
-        require(latest is None or latest[1].value is None, f"{what} was not found")
+        require(not newest or any(row.value is None for _, row in newest), f"{what} was not found")
     else:
-        expect(what, (record.stream, *rows_of([record])), latest)
+        found = (record.stream, *rows_of([record]))
+        require(found in newest, f"{what}: expected one of {short(newest)}, got {short(found)}")

@@ -67,7 +67,32 @@ async def present_tokens(run: Run) -> None:
         cluster.start(leader)
         await cluster.leader()
         await _present(run, cluster, tokens)
+        await _delete_through_a_crash(cluster, log)
     run.counts.update(f"{each.state} tokens presented" for each in tokens)
+
+
+async def _delete_through_a_crash(cluster: ProcessCluster, log: AsyncClient) -> None:
+    """Kill the leader among deletions. Each stream that is gone has one record that says so."""
+    names = [f"audited-{number}" for number in range(16)]
+    await asyncio.gather(*map(log.create_stream, names), return_exceptions=True)
+    created = {each.name for each in await log.streams()}.intersection(names)
+    leader = await cluster.leader()
+    deletions = [asyncio.create_task(log.delete_stream(name)) for name in names]
+    await asyncio.wait(deletions, return_when=asyncio.FIRST_COMPLETED)
+    cluster.kill(leader)
+    cluster.start(leader)
+    await asyncio.gather(*deletions, return_exceptions=True)
+
+    async def compare() -> None:
+        gone = created - {each.name for each in await log.streams()}
+        events = [record.json() for record in await log.read("_audit")]
+        done = [each["request"] for each in events if each["outcome"] == "done"]
+        recorded = [
+            name for name in created for each in done if each == f"DELETE /v1/streams/{name}"
+        ]
+        expect("audited deletions", sorted(recorded), sorted(gone))
+
+    await eventually(compare)  # a deletion with an unknown outcome can land between the two reads
 
 
 async def _create(log: AsyncClient, tokens: list[Issued], name: str, *, expires: bool) -> None:

@@ -15,6 +15,7 @@ from ..model import Content, each_to, expect, require
 from ..run import Run, operation
 from .appends import json_of
 from .reads import row_from
+from .stream_restores import check_key_order
 
 TITLES = (
     [["Orders"]],
@@ -78,6 +79,44 @@ async def import_by_key(run: Run) -> None:
     expect("exit code of the second import", again.code, 1)
 
 
+@operation(weight=0.5)
+async def import_into_a_changed_table(run: Run) -> None:
+    """Repeat an import whose key has changed since. Only --again may set it, and only once."""
+    name = f"table-{len(run.model.history)}"
+    await run.create(name, {"cleanup.policy": "compact", "segment.bytes": 16_384})
+    (partition,) = run.model.topic(name)
+    good, bad = (stamped(run.random, Content(b"pear", price, ())) for price in (b"3", b"300"))
+    line = json.dumps(json_of(good)).encode()
+    await run.cute("import", name, stdin=line)
+    run.model.write(each_to(partition, [good]))
+    await run.append(partition, [bad])
+    repeated = await cute("import", name, "--server", ",".join(run.cluster.urls), stdin=line)
+    require(repeated.code == 1 and "--again" in repeated.stderr, f"repeated: {repeated.stderr}")
+    for _ in range(2):
+        await run.cute("import", name, "--again", stdin=line)
+    run.model.write(each_to(partition, [good]))
+
+
+@operation(weight=0.5)
+async def copy_topic(run: Run) -> None:
+    """Export and import a topic whose keys move between its partitions."""
+    topic = f"moving-{len(run.model.history)}"
+    copy = f"{topic}.copy"
+    for name in topic, copy:
+        await run.create(name, {"segment.bytes": 16_384}, partitions=3)
+    sources = run.model.topic(topic)
+    for partition in run.random.choices(sources, k=6):
+        keys = (b"c%d" % run.random.randrange(3) for _ in range(3))
+        await run.append(partition, [Content(key, b"%d" % partition.end) for key in keys])
+    await run.cute("import", copy, stdin=await run.cute("export", topic))
+    run.model.write(
+        (new, Content(*entry.row[1:]))
+        for source, new in zip(sources, run.model.topic(copy), strict=True)
+        for entry in source.entries
+    )
+    await check_key_order(run, copy, sources)
+
+
 @operation()
 async def produce_with_key(run: Run) -> None:
     partition = await run.partition()
@@ -128,5 +167,8 @@ async def export(view: View) -> None:
         require(done.code == 0, f"export of {topic}: {done.stderr}")
         lines = [json.loads(line) for line in done.stdout.split(b"\n") if line]
         for partition in view.run.model.topic(topic):
-            own = (line for line in lines if line.get("stream", topic) == partition.name)
+            own = (line for line in lines if line.get("stream", topic) == partition.stored)
             partition.check_kept(f"export of {partition.name}", [row_from(line) for line in own])
+        entries = {each.stored: each.entries for each in view.run.model.topic(topic)}
+        writes = [entries[line.get("stream", topic)][line["offset"]].write for line in lines]
+        expect(f"export of {topic}: order of writes", writes, sorted(writes))

@@ -42,7 +42,7 @@ async def leave_partitions_unread(run: Run) -> None:
     for partition in unread:
         await run.append(partition, run.some(partition))
     for count, partition in enumerate([first, *unread]):
-        receipt = await run.log.commit_offset("partial", partition.name, 0)
+        receipt = await run.log.commit_offset("partial", run.model.name_of(partition), 0)
         async with AsyncClient([run.cluster.url(run.node())]) as log:
             group = await log.group("partial", waits=True, after=receipt.index)
         expected = [each.name for each in unread[count:]]

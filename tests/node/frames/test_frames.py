@@ -44,6 +44,8 @@ async def test_a_node_greets_and_answers_an_append_with_its_receipt(node) -> Non
             "leader": "n1",
             "frame_bytes_max": 8 * MIB + 64 * KIB,
             "requests_max": 1024,
+            "has_partition_names": True,
+            "counts_calls": True,
             "cluster": node.replica.status.cluster_id,
             "beat_ms": 750,
         }

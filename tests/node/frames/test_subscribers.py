@@ -304,8 +304,7 @@ async def test_large_page_is_buffered_only_within_the_response_budget(node) -> N
     await node.until(lambda: node.context.responses.taken == 0)
 
 
-async def test_no_page_has_more_records_than_bytes(node) -> None:
-    """The 0.3.0 client takes only that many records, and then continues after the page."""
+async def test_page_may_have_more_records_than_bytes(node) -> None:
     await node.create("orders", **{"compression.type": "zstd"})
     same = {"data": b"same\n" * 1000, "headers": {"Content-Type": "text/plain"}}
     await node.call("POST", "/v1/streams/orders/records", status=200, **same)
@@ -317,9 +316,7 @@ async def test_no_page_has_more_records_than_bytes(node) -> None:
             while offset < wanted:
                 came = await end.frame()
                 head, values = page_of(came)
-                assert (
-                    len(values) <= len(came.payload) - 2 - struct.unpack("<H", came.payload[:2])[0]
-                )
+                assert len(values) > len(came.payload)
                 assert (head["offset"], head["next_offset"]) == (offset, offset + len(values))
                 offset = head["next_offset"]
             await node.until(lambda: node.server.feeds._feeds)

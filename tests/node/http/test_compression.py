@@ -131,7 +131,7 @@ async def test_event_stream_delivers_compressed_records(node) -> None:
 
 async def test_a_time_is_found_among_compressed_batches(node) -> None:
     await node.create("orders", **{"compression.type": "zstd"})
-    stamps = random.Random(1).sample(range(10**15, 10**15 + 10**6), 50)
+    stamps = random.Random(1).sample(range(10**14, 10**14 + 10**6), 50)
     records = [{"value": TEXT, "timestamp": stamp} for stamp in sorted(stamps)]
     await node.call("POST", RECORDS, status=200, json={"records": records})
     page = await node.read("orders", timestamp=sorted(stamps)[20], limit=1)

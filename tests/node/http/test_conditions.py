@@ -87,7 +87,7 @@ async def test_condition_matches_number_like_text(node) -> None:
     assert await append(node, only_once) == 1
     await node.refused("POST", RECORDS, "condition_failed", json=only_once)
     for user in (4712, True, 0.5):
-        condition = {"index": "user", "eq": user, "after": -1}
+        condition = {"index": "user", "eq": user, "after": -1, "type": "json"}
         only_once = body("k", json.dumps({"user": user}), no_match=condition)
         await append(node, body("k", json.dumps({"user": json.dumps(user)}), no_match=condition))
         await append(node, only_once)

@@ -219,12 +219,10 @@ async def test_appends_that_arrive_together_have_their_own_outcomes(node: Any, e
 
 
 async def test_receipts_of_one_vector_have_their_own_headers(node: Any, end: End) -> None:
-    await node.replica.writes.create_stream("wide", {}, partitions=3, timeout_s=DEADLINE_S)
     cases = [
         (RECORDS, "Connection: close", {"Connection": "close"}),
         (RECORDS, "X: y", {}),
         (RECORDS, "Accept: application/msgpack", {"Content-Type": "application/msgpack"}),
-        ("/v1/streams/wide/records", "X: y", {"Cute-Partitions": "3"}),
         (RECORDS, "X: y", {}),
     ]
     ends = [End(*await asyncio.open_connection(*node.config.http)) for _ in cases]
@@ -237,7 +235,7 @@ async def test_receipts_of_one_vector_have_their_own_headers(node: Any, end: End
     indexes = set()
     for number, (each, (_, _, special)) in enumerate(zip(ends, cases, strict=True)):
         _, headers = await each.head()
-        usual = {"Connection": None, "Content-Type": "application/json", "Cute-Partitions": None}
+        usual = {"Connection": None, "Content-Type": "application/json"}
         assert {name: headers.get(name) for name in usual} == usual | special
         assert headers["Cute-Request-Id"] == f"r{number}"
         indexes.add(int(headers["Cute-Index"]))

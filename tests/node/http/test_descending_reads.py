@@ -117,7 +117,8 @@ async def test_paging_by_next_offset_returns_each_record_once(node, seed: int) -
 
 async def test_descending_read_ends_at_the_log_start(orders) -> None:
     await orders.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 6})
-    page = await down(orders, until=2)
+    await orders.refused("GET", f"{RECORDS}?order=desc&until=2", "offset_trimmed")
+    page = await down(orders, until=2, on_gap="skip")
     assert offsets(page) == [9, 8, 7, 6]
     assert page["next_offset"] == 6
     problem = await orders.refused("GET", f"{RECORDS}?order=desc&offset=5", "offset_trimmed")

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.levels import INDEX_REPLACEMENT
 from cute_logger.replication.streams.search import parts, scan
 
 pytestmark = pytest.mark.slow
@@ -189,7 +188,7 @@ async def test_search_term_has_the_declared_type(node) -> None:
     for term, type_, expected in (
         ("4711", "text", [1]),
         ("4711", "json", [0]),
-        ("4711", "auto", [0]),
+        ("4711", "auto", [0, 1]),
         ('"4711"', "json", [1]),
         ("null", "text", [3]),
         ("null", "json", [2]),
@@ -342,7 +341,6 @@ async def test_definition_is_compared_in_log_order(node) -> None:
     """The applied state may be outdated: here by a drop in flight, elsewhere by a new leader."""
     await node.create("orders")
     replica = node.replica
-    await node.until(lambda: replica._engine.machine.feature_level >= INDEX_REPLACEMENT)
     await replica.indexes.create("orders", "by", "btree", "key", timeout_s=60)
     _, (info, _) = await asyncio.gather(
         replica.indexes.drop("orders", "by", timeout_s=60),

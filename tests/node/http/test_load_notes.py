@@ -76,7 +76,7 @@ async def test_filling_disk_is_noted_before_appends_are_refused(node, log, monke
         monkeypatch.setattr(node.replica._disk, "free_bytes", lambda _: free)
 
     await log.produce("orders", "one")
-    for partition in ("secret", "secret@1"):
+    for partition in ("secret@0", "secret@1"):
         await log.produce(partition, os.urandom(400 * KIB))
     assert not await found(log, "disk_filling")
     leave_room(100 * KIB)
@@ -92,7 +92,7 @@ async def test_growing_stream_is_named_beside_a_much_larger_one(node, log) -> No
     await log.produce("orders", os.urandom(900 * KIB))
     await node.restart()
     assert (await log.cluster()).stream_usage.growing == {}
-    await log.produce("secret", os.urandom(10 * KIB))
+    await log.produce("secret@0", os.urandom(10 * KIB))
     usage = (await log.cluster()).stream_usage
     assert ([*usage.largest], [*usage.growing]) == (["orders"], ["secret"])
 
@@ -117,7 +117,7 @@ async def test_many_streams_are_measured_in_steps_despite_a_deletion(
 async def test_readers_near_a_limit_are_noted_until_they_leave(node, log, slots: str) -> None:
     node.context.config = replace(node.context.config, **{f"{slots}_max": 50})
     assert not await found(log, f"{slots}_used")
-    path = "/v1/streams/secret/records?offset=0&wait_ms=30000"
+    path = "/v1/streams/secret@0/records?offset=0&wait_ms=30000"
 
     async def wait_for_a_record() -> None:
         headers = ADMIN | {"Connection": "close"}
@@ -129,7 +129,7 @@ async def test_readers_near_a_limit_are_noted_until_they_leave(node, log, slots:
             readers.create_task(wait_for_a_record())
         await node.until(lambda: len(node.context.polls) == 40)
         assert "by stream: secret (4" in await reported(node, log, f"{slots}_used")
-        await log.produce("secret", "done")
+        await log.produce("secret@0", "done")
     await node.until(lambda: node.context.connections.count < 40)
     assert not await found(log, f"{slots}_used")
 
@@ -150,16 +150,17 @@ async def test_overload_is_noted_but_a_tokens_quota_is_not(node, log, monkeypatc
     assert "heaviest streams: secret (5 KiB)" in await reported(node, log, "overload")
 
 
-async def test_search_for_log_streams_does_not_warn_of_partitions(log, caplog) -> None:
+async def test_search_for_log_streams_samples_a_topic(log) -> None:
     await log.create_stream("sampled-topic", partitions=2)
     assert await find_log_streams(log, {"sampled-topic": 1}, 30) == {}
-    assert "uses only the first" not in caplog.text
+    await log.produce("sampled-topic@0", "started", headers={"level": "INFO"})
+    assert await find_log_streams(log, {"sampled-topic": 1}, 30) == {"sampled-topic": 1}
 
 
 async def test_search_for_log_streams_does_not_warn_of_an_emptied_partition(log, caplog) -> None:
     await log.create_stream("emptied-topic", partitions=2)
-    await log.produce("emptied-topic", "removed")
-    await log.trim("emptied-topic", 1)
+    await log.produce("emptied-topic@0", "removed")
+    await log.trim("emptied-topic@0", 1)
     assert await find_log_streams(log, {"emptied-topic": 1}, 30) == {}
     assert "may be incomplete" not in caplog.text
 
@@ -178,7 +179,7 @@ async def test_doctor_notes_log_streams_without_retention(node, log) -> None:
         handler.close()
 
     await log.produce("orders", [Record('{"time": "noon", "message": "thanks"}', key="7")])
-    await log.produce("secret", b"\xff")
+    await log.produce("secret@0", b"\xff")
     await log.create_stream("bounded", {"retention.ms": "1d"})
     for stream in ("bounded", "plain"):
         path = f"/v1/logs/lines?stream={stream}"

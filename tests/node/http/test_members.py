@@ -54,6 +54,7 @@ async def test_learner_is_not_promoted(cluster: list[Any], newcomer: Any) -> Non
 
 async def test_address_change_keeps_the_member_role(node: Any) -> None:
     """A remote replica that must never vote remains a learner at its new address."""
+    await node.prepare_to_grow()
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
     async with AsyncClient([node.config.http_url]) as client:
         await client.add_member("n4", first, "learner")
@@ -121,6 +122,7 @@ async def test_sole_node_cannot_transfer_leadership_or_become_a_learner(node: An
 async def test_adding_an_absent_voter_is_an_unknown_outcome(
     node: Any,
 ) -> None:
+    await node.prepare_to_grow()
     body = {"id": "n2", "raft": f"127.0.0.1:{free_ports(1)[0]}"}
     await node.refused("POST", f"{MEMBERS}?timeout_ms=300", "outcome_unknown", json=body)
     assert (await roles(node))["n2"] == "learner"

@@ -341,15 +341,14 @@ async def test_the_reference_has_every_metric(start_node) -> None:
     await node.append("orders@1", "unread")
     body = {"kind": "btree", "on": "key"}
     await node.call("PUT", "/v1/streams/orders/indexes/k", status=201, json=body)
-    await node.call("PUT", "/v1/groups/g/streams/orders/offset", status=200, json={"offset": 0})
+    await node.call("PUT", "/v1/groups/g/streams/orders@0/offset", status=200, json={"offset": 0})
     made = {"name": "first", "url": "/mnt", "index": 1, "bytes": 2}
     await node.call("POST", "/v1/backup", status=200, json=made)
     for report in ({"index": 2}, {"index": 2, "gap_from": 1}):
         await node.call("POST", "/v1/backup/archive", status=200, json={"url": "/mnt"} | report)
     for is_sound in (True, False):
         report = {"name": "first", "url": "/mnt", "index": 1, "is_sound": is_sound}
-        level = {"Cute-Level": "9"}
-        await node.call("POST", "/v1/backup/verification", status=200, json=report, headers=level)
+        await node.call("POST", "/v1/backup/verification", status=200, json=report)
     await node.until(lambda: node.replica.status.vitals().measures.checkpoints > 0)
     found = {re.sub(r"_(bucket|sum|count)$", "", name) for name in (await scrape(node)).names}
     documented = {name for name, *_ in declared_metrics()}

@@ -50,7 +50,7 @@ def fields_that_refuse_null(kind: inspect.Type) -> Iterator[str]:
             yield f"{kind.cls.__name__}.{field.encode_name}"
 
 
-def test_only_conditions_and_tokens_have_optional_fields_that_refuse_null() -> None:
+def test_only_conditions_tokens_and_restores_have_optional_fields_that_refuse_null() -> None:
     bodies = [inspect.type_info(route.body.json) for route in ROUTES if route.body]
     assert {name for body in bodies for name in fields_that_refuse_null(body)} == {
         "JsonAppend.if",
@@ -58,6 +58,15 @@ def test_only_conditions_and_tokens_have_optional_fields_that_refuse_null() -> N
         "ResendBody.if_open",
         "TokenBody.groups",
         "TokenBody.streams",
+        # A null that was ignored here would silently omit a part of the restored stream.
+        "PartitionOutline.indexes",
+        "PartitionOutline.tombstones_from",
+        "Piece.batches",
+        "Piece.keys",
+        "Piece.marks",
+        "Piece.next_batch_bytes",
+        "Piece.positions",
+        "Piece.queues",
     }
 
 
@@ -193,12 +202,11 @@ async def test_conflict_names_the_order_of_headers(orders) -> None:
     assert "headers in another order" in problem["detail"]
 
 
-async def test_nanoseconds_are_stored_with_one_warning_for_each_stream(node, caplog) -> None:
-    for stream, factor in ("ms", 1), ("ns", 10**6), ("ns", 10**6), ("us", 1000):
-        body = {"records": [{"value": "a", "timestamp": NOON * factor}]}
-        await node.call("POST", f"/v1/streams/{stream}/records?create=1", status=200, json=body)
-    warned = [line.stream for line in caplog.records if "nanoseconds" in line.getMessage()]
-    assert warned == ["ns", "us"]
+@pytest.mark.parametrize("factor", [1000, 10**6], ids=["microseconds", "nanoseconds"])
+async def test_timestamp_in_a_finer_unit_is_refused(orders, factor: int) -> None:
+    body = {"records": [{"value": "a", "timestamp": NOON * factor}]}
+    problem = await orders.refused("POST", RECORDS, "invalid_request", json=body)
+    assert problem["field"] == "records[0].timestamp"
 
 
 async def test_empty_body_gets_100_continue(node) -> None:

@@ -24,7 +24,7 @@ def parse(query: str, wanted: type[Query] = ReadQuery) -> Any:
 def test_query_defaults_match_the_api_contract() -> None:
     query = parse("")
     assert (query.limit, query.max_bytes, query.wait_ms) == (500, 1_048_576, 0)
-    assert (query.order, query.consistency) == ("asc", "local")
+    assert (query.order, query.consistency) == ("asc", UNSET)
     assert query.offset is query.timestamp is query.key is query.until is query.after is UNSET
     assert parse("", WriteQuery).timeout_ms == 10_000
 

@@ -32,15 +32,16 @@ async def test_reads_wait_for_a_follower_that_is_behind(cluster, monkeypatch) ->
     leader, follower, _ = cluster
     for limit in ("_SECOND_CHECK_S", "_DOUBT_S"):
         monkeypatch.setattr(freshness, limit, 60)
-    monkeypatch.setattr("cute_logger.node.http.request.LEVEL_TIMEOUT_S", 60)
+    monkeypatch.setattr(freshness, "LEVEL_TIMEOUT_S", 60)
 
     stay_behind(follower, monkeypatch)
     await leader.create("orders")
-    assert (await follower.read("orders"))["high_watermark"] == 0
+    assert (await follower.read("orders", consistency="local"))["high_watermark"] == 0
 
     stay_behind(follower, monkeypatch)
     await leader.append("orders", "a")
-    assert (await follower.read("orders"))["high_watermark"] == 0, "the follower is not behind"
+    stale = await follower.read("orders", consistency="local")
+    assert stale["high_watermark"] == 0, "the follower is not behind"
     assert (await follower.read("orders", consistency="linearizable"))["high_watermark"] == 1
 
     stay_behind(follower, monkeypatch)
@@ -61,9 +62,9 @@ async def test_leader_that_is_cut_off_refuses_linearizable_reads(cluster, monkey
     """The others may have a new leader, which has acknowledged more."""
     leader = cluster[0]
     await leader.create("orders")
-    monkeypatch.setattr("cute_logger.node.http.request.LEVEL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(freshness, "LEVEL_TIMEOUT_S", 0.2)
     monkeypatch.setattr(leader.replica._engine.core, "receive", lambda *_: None)
-    assert (await leader.read("orders"))["records"] == []
+    assert (await leader.read("orders", consistency="local"))["records"] == []
     assert leader.replica.status.is_leader
     await leader.refused("GET", f"{RECORDS}?consistency=linearizable", "no_leader")
 

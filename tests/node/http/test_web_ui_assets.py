@@ -42,7 +42,7 @@ async def test_runbooks_are_served_and_their_links_resolve(node) -> None:
     """Runbooks are served at the paths that `cute doctor`, alerts, logs and the web UI refer to."""
     verdict = (files("cute_logger.node") / "ui/verdict.js").read_text()
     named = re.findall('"([a-z-]+)"', "".join(re.findall("runbook: .*", verdict)))
-    assert {"peer-down", "no-leader", "upgrade"} <= {*named}
+    assert {"peer-down", "no-leader"} <= {*named}
     wanted, seen = {f"/docs/runbooks/{name}.md" for name in named}, set[str]()
     while wanted:
         path = wanted.pop()

@@ -23,12 +23,18 @@ from cute_logger import AsyncClient
 from cute_logger.node.kafka.broker import Broker
 from cute_logger.node.kafka.calls import Call
 from cute_logger.node.kafka.failover_delay import FailoverDelay
+from cute_logger.node.kafka.handlers import cluster as cluster_handlers
 from cute_logger.node.kafka.handlers import produce
 from cute_logger.node.kafka.protocol.errors import UNKNOWN_TOPIC_ID
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, Structure
 from cute_logger.node.kafka.referrals import Referrals
 from cute_logger.node.requests.admission import access
 from cute_logger.node.requests.writes.write import Write
+from cute_logger.replication import levels
+from cute_logger.replication.api.action_records import ACTIONS
+from cute_logger.replication.engine import batcher
+from cute_logger.replication.state.commands import Command, encode_commands
+from support.audit import lose_separate_records
 from support.consumer_protocol import Member
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
 from support.teams import NARROW, OTHER_TEAM, create_narrow_tokens, create_teams, pair_listings
@@ -574,6 +580,94 @@ async def test_administrative_requests_are_audited(guarded: Any, tokens: dict[st
     ]
     assert notes[-3]["body"]["names"] == ["made"]
     assert notes[-1]["body"] == {"created": ["ordered"]}
+
+
+async def test_administrative_request_is_recorded_once_with_its_first_change(
+    guarded: Any, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose_separate_records(monkeypatch)
+    place = {"assignments": [], "settings": [], "partition_count": 1, "replica_count": 1}
+    setting = {"name": "retention.ms", "value": "3600000", "operation": 0}
+    resources = [{"type": 2, "name": name, "settings": [setting]} for name in "ab"]
+    requests = {
+        "Metadata": {"topics": [{"id": uuid.UUID(int=0), "name": "c"}], "may_create": True},
+        "CreateTopics": {"topics": [{"name": name} | place for name in ("orders", "a", "b")]},
+        "CreatePartitions": {"topics": [{"name": "a", "partition_count": 2, "assignments": None}]},
+        "AlterConfigs": {"resources": resources},
+        "IncrementalAlterConfigs": {"resources": resources},
+        "DeleteRecords": {"topics": of("a", offset=-1) + of("b", offset=-1)},
+        "OffsetDelete": {"group": "billing", "topics": of("orders")},
+        "DeleteGroups": {"groups": ["missing", "shipping"]},
+        "DeleteTopics": {"topics": [{"id": uuid.UUID(int=0), "name": name} for name in "xabc"]},
+    }
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        for group in "billing", "shipping":
+            await log.commit_offset(group, "orders", 0)
+        before = len(await log.read("_audit"))
+        async with known(guarded, tokens["admin"]) as end:
+            await end.ask("DeleteGroups", groups=["missing"])
+            for name, fields in requests.items():
+                await end.ask(name, timeout_ms=30_000, only_check=False, **fields)
+        notes = [record.json() for record in await log.read("_audit", before)]
+    assert [(each["request"], each["outcome"]) for each in notes] == [
+        (f"Kafka {name}", "done") for name in requests
+    ]
+
+
+def note_entries(monkeypatch: pytest.MonkeyPatch) -> list[list[Command]]:
+    """Return a list that gets the commands of each entry with an action."""
+    entries: list[list[Command]] = []
+
+    def encode(commands: list[Command]) -> bytes:
+        if any(isinstance(each, ACTIONS) for each in commands):
+            entries.append(list(commands))
+        return encode_commands(commands)
+
+    monkeypatch.setattr(batcher, "encode_commands", encode)
+    return entries
+
+
+async def test_missing_items_do_not_each_log_the_audit_record(
+    guarded: Any, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [f"missing-{number}" for number in range(5)]
+    resources = [{"type": 2, "name": name, "settings": []} for name in names]
+    topics = [{"id": uuid.UUID(int=0), "name": name} for name in names]
+    async with known(guarded, tokens["admin"]) as end:
+        entries = note_entries(monkeypatch)
+        for name, field, items, error in (
+            ("DeleteTopics", "topics", topics, 3),
+            ("AlterConfigs", "resources", resources, 3),
+            ("DeleteGroups", "groups", names, 69),
+        ):
+            answer = await end.ask(name, timeout_ms=30_000, only_check=False, **{field: items})
+            assert [each["error"] for each in answer[field]] == [error] * len(names)
+            assert not entries, name
+
+
+async def test_items_share_entries_below_the_feature_level_of_recorded_actions(
+    guarded: Any, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(levels, "RECORDED_ACTIONS", levels.NEWEST_LEVEL + 1)
+    place = {"assignments": [], "settings": [], "partition_count": 1, "replica_count": 1}
+    topics = [{"name": f"new-{number}"} | place for number in range(8)]
+    async with known(guarded, tokens["admin"]) as end:
+        entries = note_entries(monkeypatch)
+        await end.ask("CreateTopics", topics=topics, timeout_ms=30_000, only_check=False)
+    assert 0 < len(entries) < len(topics)
+
+
+async def test_automatic_creation_that_loses_a_race_is_not_recorded(
+    guarded: Any, tokens: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_handlers, "_missing_topics", lambda _, names: names)
+    topics = [{"id": uuid.UUID(int=0), "name": "raced"}]
+    async with AsyncClient([guarded.config.http_url], token=ROOT) as log:
+        before = len(await log.read("_audit"))
+        async with known(guarded, tokens["admin"]) as end:
+            for _ in range(2):
+                await end.ask("Metadata", topics=topics, may_create=True)
+        assert len(await log.read("_audit", before)) == 1
 
 
 @pytest.mark.parametrize("version", [1, 7, 9])

@@ -14,13 +14,10 @@ from cute_logger.commands.cli.main import run
 from cute_logger.node.requests.writes.kafka_appends import kafka_append
 from cute_logger.replication.errors import (
     InvalidRequest,
-    NotReady,
     OutOfOrderSequence,
     RecordTooLarge,
-    TransactionEnded,
 )
-from cute_logger.replication.levels import NEWEST_LEVEL
-from cute_logger.replication.model.types import OffsetCommit, Receipt, Transaction
+from cute_logger.replication.model.types import OffsetCommit, Receipt
 from cute_logger.replication.state.producers import TransactionState
 from cute_logger.storage.batches.batch import BODY_BYTES_MAX, parse_batch
 from cute_logger.storage.batches.codec import CODEC_NONE
@@ -160,12 +157,6 @@ async def test_message_size_limit_applies_to_the_batch(node) -> None:
     assert (await append(node, KEYED, "small")).first_offset == 0
 
 
-async def test_kafka_batches_are_refused_until_all_nodes_support_them(orders) -> None:
-    orders.replica.writes._engine.machine.set_feature_level(4)
-    with pytest.raises(NotReady, match="older build"):
-        await append(orders, KEYED)
-
-
 async def test_duplicate_batch_gets_its_original_offset(orders) -> None:
     producer, epoch = await orders.replica.producers.register(None, timeout_s=60)
     records = [(1, b"a", b"apples", []), (2, b"b", b"pears", [])]
@@ -179,17 +170,18 @@ async def test_duplicate_batch_gets_its_original_offset(orders) -> None:
 
 async def test_a_transaction_is_written_at_once_or_never(orders) -> None:
     producers, groups = orders.replica.producers, orders.replica.groups
-    holder = await producers.register("till", timeout_s=60)
+    transactions = orders.replica.open_transactions
+    holder = await producers.register("till", is_kafka=True, transaction_ms=600_000, timeout_s=60)
     assert producers.state(holder) is TransactionState.NONE
-    await producers.begin(holder, timeout_s=60)
-    batch = parse_kafka_batch(kafka_batch(producer=(*holder, 5), is_transactional=True))
+    batch = parse_kafka_batch(kafka_batch(producer=(*holder, 0), is_transactional=True))
     held = kafka_append("orders", batch, {})
     epoch = orders.replica.reads.find("orders").epochs.first
     place = OffsetCommit("g", "orders", 1, metadata="a note", leader_epoch=epoch)
-    await groups.transact(Transaction([held], [place], producer=holder), timeout_s=60)
+    await transactions.hold(holder, 0, held, timeout_s=60)
+    await transactions.hold_offsets(holder, [place], None, timeout_s=60)
+    assert orders.replica.reads.stream("orders").high_watermark == 0
+    await transactions.end(holder, commits=True, is_begun=True, timeout_s=60)
     assert producers.state(holder) is TransactionState.COMMITTED
-    with pytest.raises(TransactionEnded):
-        await groups.transact(Transaction([held], [], producer=holder), timeout_s=60)
     (position,) = groups.info("g").streams
     assert (position.offset, position.metadata, position.leader_epoch) == (1, "a note", epoch)
     assert orders.replica.reads.stream("orders").high_watermark == 3
@@ -197,7 +189,6 @@ async def test_a_transaction_is_written_at_once_or_never(orders) -> None:
 
 
 async def test_partitions_are_streams_for_http(node) -> None:
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     await node.replica.writes.create_stream("Orders", {}, partitions=2, timeout_s=60)
     await node.append("Orders@1", "x")
     assert (await node.read("Orders@1"))["records"][0]["value"] == "x"

@@ -64,7 +64,7 @@ async def test_batch_does_not_overtake_a_throttled_one(
 ) -> None:
     writes, admit = node.replica.writes, node.replica.writes._admit
 
-    def crowded(pending: Any, *, has_body: bool) -> Any:
+    def crowded(pending: Any, **options: Any) -> Any:
         if len(pending.commands) > 1:
             raise Throttled("no room for all")
         if isinstance(pending.commands[0], AppendBatch):
@@ -72,7 +72,7 @@ async def test_batch_does_not_overtake_a_throttled_one(
             if is_at_once:
                 raise Throttled("no room")
             pending.guard = ThrottlingGuard()
-        return admit(pending, has_body=has_body)
+        return admit(pending, **options)
 
     monkeypatch.setattr(writes, "_admit", crowded)
     async with kafka(node.config.http) as end:
@@ -124,7 +124,6 @@ async def test_batch_after_an_abort_does_not_overtake_one_refused_by_a_follower(
     """If the producer aborts again meanwhile, both batches count as delayed and are refused."""
     first, second, _ = cluster
     await first.create("orders")
-    await first.until(lambda: first.replica.open_transactions.is_replicated)
     async with kafka(first.config.http) as old, kafka(second.config.http) as new:
         who = await registered(old)
         assert await written(old, who, 0) == 0

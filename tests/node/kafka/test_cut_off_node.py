@@ -26,6 +26,7 @@ from cute_logger.node.requests.admission import fitness
 from cute_logger.node.requests.admission.fitness import GRACE_S
 from cute_logger.testing import CuteCluster
 from support.kafka import KafkaEnd, batch, kafka, of, one
+from support.urls import closing_refusals
 from support.waiting import DEADLINE_S, until, until_blocking
 
 from ..conftest import Node, node_config, serving
@@ -67,7 +68,11 @@ def create_stream(cluster: CuteCluster) -> URL:
 
 
 def is_unfit(url: URL) -> bool:
-    with suppress(URLError), urlopen(f"{url}/livez", timeout=DEADLINE_S) as response:
+    with (
+        suppress(URLError),
+        closing_refusals(),
+        urlopen(f"{url}/livez", timeout=DEADLINE_S) as response,
+    ):
         return response.headers["Cute-Unfit"] == "no_leader"
     return False  # it is starting
 
@@ -80,7 +85,7 @@ def settings(url: URL, **more: object) -> dict[str, object]:
 async def is_closed_at(end: KafkaEnd, name: str, version: int, fields: dict[str, Any]) -> bool:
     try:
         await end.ask(name, version, **fields)
-    except (asyncio.IncompleteReadError, ConnectionError):
+    except asyncio.IncompleteReadError, ConnectionError:
         return True
     return False
 

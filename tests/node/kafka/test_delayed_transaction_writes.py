@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from cute_logger.node.kafka import replicated_transactions
+from cute_logger.node.kafka import transactions
 from cute_logger.node.kafka.protocol.errors import to_refusal
-from cute_logger.node.kafka.replicated_transactions import ReplicatedTransactions
+from cute_logger.node.kafka.transactions import Transactions
 from cute_logger.replication.api.open_transactions import OpenTransactions
 from cute_logger.replication.errors import DiskFull, Refused, Throttled, TransactionEnded
 from cute_logger.replication.model.types import Append
@@ -46,10 +46,12 @@ class Leader:
         held = OpenTransactions(log, None)
         full = SimpleNamespace(room_bytes=-1, capacity=SimpleNamespace(free_bytes=0))
         held.attach(SimpleNamespace(machine=feed.machine, background=full))
-        producers = SimpleNamespace(state=feed.machine.producers.transaction)
+        producers = SimpleNamespace(
+            state=feed.machine.producers.transaction, find_batch=lambda stamp, append: None
+        )
         replica = SimpleNamespace(open_transactions=held, status=self.status, producers=producers)
         context: Any = SimpleNamespace(live_replica=lambda: replica)
-        self.transactions = ReplicatedTransactions(context, asyncio.ensure_future)
+        self.transactions = Transactions(context, asyncio.ensure_future)
         self.producer = feed(RegisterProducer("p", 0, transaction_ms=TIMEOUT_MS))
 
     async def _call(self, command: Any, timeout_s: float, body_bytes: int = 0) -> Any:
@@ -176,7 +178,7 @@ async def test_partial_transaction_is_not_committed_after_a_restore(
 @pytest.fixture
 async def committed(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> Leader:
     """A leader whose producer has committed and begun a new transaction that is not logged yet."""
-    monkeypatch.setattr(replicated_transactions, "BEGIN_S", 600)
+    monkeypatch.setattr(transactions, "BEGIN_S", 600)
     await leader.commit()
     leader.logged.clear()
     await leader.open()
@@ -193,7 +195,7 @@ async def start_slow_write(
     leader: Leader, monkeypatch: pytest.MonkeyPatch, sequence: int = 1
 ) -> asyncio.Task[int]:
     """Begin the next transaction with a write that is still in flight when the begin is due."""
-    monkeypatch.setattr(replicated_transactions, "BEGIN_S", 0)
+    monkeypatch.setattr(transactions, "BEGIN_S", 0)
     await leader.commit()
     leader.logged.clear()
     leader.batch_delay = asyncio.Future()
@@ -248,7 +250,7 @@ async def test_postponed_begin_is_not_logged_after_an_abort(leader: Leader, monk
 
 
 async def test_no_begin_is_logged_after_the_end(leader: Leader, monkeypatch) -> None:
-    monkeypatch.setattr(replicated_transactions, "BEGIN_S", 0)
+    monkeypatch.setattr(transactions, "BEGIN_S", 0)
     await leader.commit()
     await leader.open()
     await leader.transactions.abort(leader.producer, 1)
@@ -299,7 +301,7 @@ async def test_an_abort_that_was_throttled_can_be_sent_again(committed: Leader) 
 async def test_other_producers_do_not_make_the_leader_forget_an_end(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replicated_transactions, "_HEARD_MAX", 4)
+    monkeypatch.setattr(transactions, "_HEARD_MAX", 4)
     await leader.commit()
     for _ in range(10):
         await leader.transactions.open(leader.feed(RegisterProducer("restarting", 0)), 1)

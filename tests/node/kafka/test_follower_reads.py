@@ -264,7 +264,7 @@ async def test_rack_is_reported_and_only_a_healthy_node_in_it_is_chosen(start_no
     well = replace(node.replica.status.cluster().nodes[0], behind_ms=0)
     assert can_serve(well, "eu-west-1a")
     for fault in (
-        {"rack": None},  # it runs 0.3.0
+        {"rack": None},
         {"connected": False},
         {"behind_ms": None},
         {"behind_ms": 10**6},

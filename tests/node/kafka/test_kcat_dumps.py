@@ -58,7 +58,7 @@ async def test_dump_is_imported_unchanged_and_once(node: Any) -> None:
     told = json.loads(await cute("import", "lines", "--json", stdin=from_another_broker))
     assert (told["count"], told["repeated"]) == (len(DATA), 5)
     await cute("import", "rows", "--rows", stdin=dump)
-    for partition in ("", "@1"):
+    for partition in ("@0", "@1"):
         wanted = (await node.read(f"old{partition}"))["records"]
         for topic in ("lines", "rows"):
             assert (await node.read(topic + partition))["records"] == wanted

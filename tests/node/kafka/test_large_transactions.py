@@ -333,7 +333,8 @@ async def test_point_in_time_restore_creates_partitions_added_since_the_backup(
 
     config = node_config(tmp_path / "restored")
     place = ("--data", config.data, "--id", "n1", "--cluster", f"n1=127.0.0.1:{config.raft[1]}")
-    told = await shop.cute("backup", "restore", url, *place, "--until", "orders:0", "--json")
+    until = ("--until", "orders:0", "--even-if-torn")
+    told = await shop.cute("backup", "restore", url, *place, *until, "--json")
     assert json.loads(told)["lacking"] == ["anew", "anew@1"]
     async with leading(config) as restored:
         counts = [restored.replica.reads.partition_count(n) for n in ("orders", "wide", "anew")]

@@ -85,9 +85,9 @@ async def hand_over(old: Any, new: Any) -> None:
 
 
 @pytest.mark.parametrize("commits", [True, False], ids=["late commit", "late abort"])
-async def test_late_end_does_not_end_the_next_transaction(any_node, connect, commits):
-    await any_node.create("orders")
-    old, records, new = [await connect(any_node) for _ in range(3)]
+async def test_late_end_does_not_end_the_next_transaction(node, connect, commits):
+    await node.create("orders")
+    old, records, new = [await connect(node) for _ in range(3)]
     till = await Till.register(old)
     assert (await till.begin(old), await till.send(records, 0, b"first")) == (0, 0)
     assert await till.end(new, commits=commits) == 0
@@ -98,13 +98,13 @@ async def test_late_end_does_not_end_the_next_transaction(any_node, connect, com
 
     assert await till.send(records, 2, b"credit") == 0
     assert await till.end(new, commits=not commits) == 0
-    assert await values(any_node) == (["first"] if commits else ["debit", "credit"])
+    assert await values(node) == (["first"] if commits else ["debit", "credit"])
 
 
 @pytest.mark.parametrize("late", [Till.begin, Till.add_offsets])
-async def test_late_begin_opens_no_transaction(any_node, connect, late):
-    await any_node.create("orders")
-    old, new = await connect(any_node), await connect(any_node)
+async def test_late_begin_opens_no_transaction(node, connect, late):
+    await node.create("orders")
+    old, new = await connect(node), await connect(node)
     till = await Till.register(old)
     assert [await till.begin(new), await till.send(new, 0, b"a"), await till.end(new)] == [0] * 3
 
@@ -114,28 +114,28 @@ async def test_late_begin_opens_no_transaction(any_node, connect, late):
 
 
 @pytest.mark.parametrize("is_retried", [True, False], ids=["after a commit", "after an abort"])
-async def test_late_offsets_do_not_join_the_next_transaction(any_node, connect, is_retried):
-    await any_node.create("orders")
-    main, old = await connect(any_node), await connect(any_node)
+async def test_late_offsets_do_not_join_the_next_transaction(node, connect, is_retried):
+    await node.create("orders")
+    main, old = await connect(node), await connect(node)
     till = await Till.register(main)
     assert [await till.add_offsets(main), await till.offset(old, 0)] == [0, 0]
     assert [await till.end(main), await till.add_offsets(main)] == [0, 0]
     if is_retried:
-        assert await till.offset(await connect(any_node), 0) == 0
+        assert await till.offset(await connect(node), 0) == 0
     assert await till.end(main, commits=is_retried) == 0
     assert [await till.begin(main), await till.send(main, 0, b"a")] == [0, 0]
 
     assert await till.offset(old, 1) == NOT_COORDINATOR
 
     assert await till.end(main) == 0
-    assert await values(any_node) == ["a"]
-    assert [each.offset for each in any_node.replica.groups.info("billing").streams] == [0]
+    assert await values(node) == ["a"]
+    assert [each.offset for each in node.replica.groups.info("billing").streams] == [0]
 
 
 @pytest.mark.parametrize("is_shared", [True, False], ids=["shared connection", "own connection"])
-async def test_late_batch_of_an_aborted_transaction_is_not_committed(any_node, connect, is_shared):
-    await any_node.create("orders")
-    old, main = await connect(any_node), await connect(any_node)
+async def test_late_batch_of_an_aborted_transaction_is_not_committed(node, connect, is_shared):
+    await node.create("orders")
+    old, main = await connect(node), await connect(node)
     till = await Till.register(main)
     assert await till.begin(old if is_shared else main) == 0
     if is_shared:
@@ -144,9 +144,9 @@ async def test_late_batch_of_an_aborted_transaction_is_not_committed(any_node, c
 
     assert await till.send(old, int(is_shared), b"late") == NOT_LEADER
 
-    assert await till.send(await connect(any_node), int(is_shared), b"next") == 0
+    assert await till.send(await connect(node), int(is_shared), b"next") == 0
     assert await till.end(main) == 0
-    assert await values(any_node) == ["next"]
+    assert await values(node) == ["next"]
 
 
 @pytest.mark.parametrize("software", ["kafka-python", "librdkafka"])
@@ -183,9 +183,9 @@ async def test_kafka_python_continues_after_an_abort(node):
     assert await values(node) == ["a", "b"]
 
 
-async def test_late_duplicate_batch_does_not_fail_the_next_transaction(any_node, connect):
-    await any_node.create("orders")
-    main, old, new = [await connect(any_node) for _ in range(3)]
+async def test_late_duplicate_batch_does_not_fail_the_next_transaction(node, connect):
+    await node.create("orders")
+    main, old, new = [await connect(node) for _ in range(3)]
     till = await Till.register(main)
     assert await till.begin(main) == 0
     for sequence in range(10):  # more than the cluster remembers
@@ -195,7 +195,7 @@ async def test_late_duplicate_batch_does_not_fail_the_next_transaction(any_node,
     assert await till.send(old, 0, b"a") == NOT_LEADER
 
     assert [await till.send(new, 10, b"b"), await till.end(main)] == [0, 0]
-    assert await values(any_node) == [*"a" * 10, "b"]
+    assert await values(node) == [*"a" * 10, "b"]
 
 
 @pytest.mark.parametrize("is_back", [True, False], ids=["same node again", "another node"])

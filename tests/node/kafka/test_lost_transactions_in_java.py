@@ -24,6 +24,7 @@ from .test_transactions import (
     holder_of,
     numbers,
     registered,
+    time_out,
 )
 
 pytestmark = pytest.mark.slow
@@ -33,14 +34,12 @@ INVALID_EPOCH, FENCED = 47, 90
 LOST = [UNKNOWN_PRODUCER, ABORTABLE, UNKNOWN_PRODUCER, UNKNOWN_MEMBER]
 
 
-async def test_java_producer_aborts_a_lost_transaction_and_continues(any_node: Any) -> None:
-    node = any_node
+async def test_java_producer_aborts_a_lost_transaction_and_continues(node: Any) -> None:
     await node.create("orders")
     async with kafka(node.config.http, JAVA) as end:
         who = await registered(end)
         assert await numbers(end, who) == [0, 0, 0, 0]
-        await node.call("DELETE", "/v1/streams/orders", status=204)
-        await node.create("orders")
+        await time_out(node, who)
         await node.restart()
         assert await numbers(end, who, 1) == LOST
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == UNKNOWN_PRODUCER

@@ -51,7 +51,7 @@ def stalled(node: Any) -> Iterator[Any]:
     """Keep commands in the leader's queue, as an fsync does; yield the clients' commands."""
     engine = node.replica.writes._engine
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(engine.batcher, "take", lambda _: None)
+        patch.setattr(engine.batcher, "take", lambda: None)
         yield node.replica.writes._deadlines
     engine.schedule_iteration()
 

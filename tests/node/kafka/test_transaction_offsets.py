@@ -67,8 +67,8 @@ async def test_kafka_python_reports_minus_one_whatever_its_client_id(address: st
     assert await asyncio.to_thread(write) == [-1] * 5
 
 
-async def test_base_offset_depends_on_the_client_in_retries_too(any_node: Any) -> None:
-    await any_node.create("orders")
+async def test_base_offset_depends_on_the_client_in_retries_too(node: Any) -> None:
+    await node.create("orders")
     for software, greeting, version, wanted in (
         ("librdkafka", 3, 7, FAR_BELOW),
         ("confluent-kafka-go", 3, 10, FAR_BELOW),
@@ -81,7 +81,7 @@ async def test_base_offset_depends_on_the_client_in_retries_too(any_node: Any) -
         ("kafkajs", 2, 7, -1),  # versions below 3 do not carry the name
         ("unknown", 0, 8, -1),
     ):
-        async with kafka(any_node.config.http) as end:
+        async with kafka(node.config.http) as end:
             await end.ask("ApiVersions", greeting, software=software, software_version="1")
             made = await end.ask("InitProducerId", 0, **TILL, transaction_ms=600_000)
             who = {name: made[name] for name in ("producer_id", "producer_epoch")}

@@ -542,7 +542,7 @@ async def test_client_that_has_only_stopped_sending_gets_its_response(link, is_s
     if is_skipping:
         Skipper(link.transport, 1)
     link.client.socket.shutdown(socket.SHUT_WR)
-    await until(lambda: link.transport._is_closed)  # Python 3.11 hides that from `is_closing`
+    await until(lambda: link.transport._is_closed)
     unsent_bytes = link.budget.taken
     link.transport.write(b"too late")
     assert link.budget.taken == unsent_bytes

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from cute_logger.client import AsyncClient, InvalidRequest, Record
-from cute_logger.client.record import _warn_of_seconds
 
 NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
 NOON_MS = 1_769_860_800_000
@@ -49,7 +47,7 @@ async def test_python_refuses_a_time_whose_zone_is_missing(log) -> None:
             await log.produce("orders", b"", timestamp=given)
 
 
-async def test_seconds_are_distinguished_from_milliseconds(node, log, caplog) -> None:
+async def test_seconds_are_distinguished_from_milliseconds(node, log) -> None:
     now_s = int(time.time())
     with pytest.raises(InvalidRequest, match="may be seconds"):
         await log.read("orders", timestamp=now_s)
@@ -57,14 +55,9 @@ async def test_seconds_are_distinguished_from_milliseconds(node, log, caplog) ->
     problem = await node.refused("POST", "/v1/streams/orders/records", "invalid_request", **sent)
     assert "may be seconds" in problem["detail"]
 
-    # Who has always used them goes on.
-    await log.create_stream("old")
-    _warn_of_seconds.cache_clear()
-    with caplog.at_level(logging.WARNING, "cute_logger"):
-        await log.produce("old", b"", timestamp=now_s)
-    assert "expected ms since the epoch" in caplog.text
-    await node.call("POST", "/v1/streams/old/records", status=200, **sent)
-    assert len(await log.read("old", timestamp=now_s)) == 2
+    # A stream that has only such times can be read by them.
+    await log.produce("old", Record(b"", timestamp=now_s, offset=0), create=True)
+    assert len(await log.read("old", timestamp=now_s)) == 1
 
 
 async def test_http_accepts_time_strings_with_a_zone(node, log) -> None:

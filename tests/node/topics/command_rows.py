@@ -2,193 +2,208 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+import shlex
 from dataclasses import replace
 
 import click
 
 from cute_logger.client import AsyncClient
 from cute_logger.commands.cli.main import cute as root_command
-from support.command import cute
+from support.command import cute, cute_here
 
 from ..conftest import leading, node_config
-from .rows import (
-    DEAD_LETTERS,
-    LOG_LINES,
-    NO_STREAM,
-    PARTITION_COUNT,
-    VALUES,
-    Call,
-    Covers,
-    Signals,
-    Table,
-    Topic,
-    contains,
-    create_topics,
-    is_altered,
-    is_deleted,
-    names_all_partitions,
-)
+from . import rows
+from .helpers import has_topic_names
+from .rows import ALL_KEYS, REFUSED, Call, Refusal, Row, Table, Topic, changes, fails, shows
+
+HANDLE_SIGNALS = {"tail", "ship"}
+"""The commands that need a process of their own."""
 
 
-def commands_with_a_stream(group: click.Group = root_command, prefix: str = "") -> Iterator[str]:
-    context = click.Context(group)
+def declared_commands(group: click.Group = root_command, prefix: str = "") -> dict[str, set[str]]:
+    """Return the names of each command's parameters."""
+    context, found = click.Context(group), {}
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         if isinstance(command, click.Group):
-            yield from commands_with_a_stream(command, f"{prefix}{name} ")
-        elif any(map(_may_name_a_stream, command.params)):
-            yield prefix + name
+            found |= declared_commands(command, f"{prefix}{name} ")
+        else:
+            found[prefix + name] = {parameter.name for parameter in command.params}
+    return found
 
 
-def _may_name_a_stream(parameter: click.Parameter) -> bool:
-    if isinstance(parameter, click.Argument) and parameter.name in ("name", "pattern"):
-        return True
-    return parameter.name in ("stream", "streams", "topic")
-
-
-def run(*lines: str) -> Call:
+def run(*lines: str, stdin: str = "") -> Call:
     """Return a call that runs the commands, and gives the output of the last."""
 
     async def call(topic: Topic) -> str:
-        return [await topic.cute(line) for line in lines][-1]
+        for line in lines:
+            words = shlex.split(topic.fill(line))
+            start = cute if words[0] in HANDLE_SIGNALS else cute_here
+            server = topic.node.config.http_url
+            done = await start(*words, stdin=topic.fill(stdin).encode(), CUTE_SERVER=server)
+            assert "Traceback" not in done.stderr, done.stderr
+            if done.code:
+                raise Refusal(done.stderr)
+        return done.stdout.decode() + done.stderr
 
     return call
 
 
-def each_key(line: str) -> Call:
-    async def call(topic: Topic) -> list[str]:
-        return [await topic.cute(line.replace("KEY", key)) for key in VALUES]
-
-    return call
+def reads(line: str, prepare: Call | None = None) -> Row:
+    return Row(run(line), rows.ALL_VALUES, rows.NOTHING, prepare)
 
 
-async def tail(topic: Topic) -> bytes:
-    done = await cute("tail", topic.name, "-n", "99", "--server", topic.node.config.http_url)
-    return done.stdout
+def on_letters(line: str, first: rows.Check) -> list[Row]:
+    return [Row(run(line), REFUSED, first, rows.add_dead_letter)]
 
 
-async def export_stopped_node(topic: Topic) -> str:
-    async with (
-        leading(node_config(topic.folder)) as node,
-        AsyncClient([node.config.http_url]) as log,
-    ):
-        await create_topics([replace(topic, node=node, log=log)])
-    return await topic.cute(f"log export {node.config.data} --stream TOPIC")
+async def stop_a_node(topic: Topic) -> None:
+    """Leave the folder of a stopped node that has the topic in FOLDER/stopped."""
+    config = replace(node_config(topic.folder), data=topic.folder / "stopped")
+    async with leading(config) as node, AsyncClient([config.http_url]) as log:
+        await has_topic_names(node)
+        await replace(topic, node=node, log=log).create()
 
 
-async def import_own_export(topic: Topic) -> None:
-    (topic.folder / "export").write_text(await topic.cute("export TOPIC"))
-    await topic.cute("import TOPIC FOLDER/export")
+async def copy_history(topic: Topic) -> None:
+    await rows.add_first_record(topic)
+    await run("history copy TOPIC FOLDER")(topic)
 
 
-async def has_each_key_twice_in_one_partition(topic: Topic, result: object) -> bool:
-    records = (await topic.log.read_log_page(topic.name)).records
-    places = {(record.key, record.stream) for record in records}
-    return (len(places), len(records)) == (len(VALUES), 2 * len(VALUES))
+async def write_log_file(topic: Topic) -> None:
+    (topic.folder / "app.log").write_text("a line\n")
 
 
-async def is_empty(topic: Topic, result: object) -> bool:
-    return (await topic.log.count(topic.name)).total == 0
+async def back_up(topic: Topic) -> None:
+    """Back up the topic, and then lose its records."""
+    await rows.add_first_record(topic)
+    await run("backup create FOLDER", "stream trim TOPIC --before latest --yes")(topic)
 
 
-async def has_group_at_the_end(topic: Topic, result: object) -> bool:
-    positions = (await topic.log.group(topic.name)).streams
-    return [position.lag for position in positions] == [0] * PARTITION_COUNT
-
-
-async def last_has_index(topic: Topic, result: object) -> bool:
-    return bool(await topic.log.indexes(topic.partitions[-1]))
-
-
-async def last_has_no_index(topic: Topic, result: object) -> bool:
-    return not await last_has_index(topic, result)
-
-
-INDEX_ALL = "index create TOPIC by-key key --all-partitions"
-HISTORY = "history copy TOPIC FOLDER"
+FIRST = rows.add_first_record
+KEYED_LINES = "".join(f"{key}:v\n" for key in ALL_KEYS)
+EXPORT = "".join(
+    json.dumps({"stream": f"old@{number}", "offset": offset, "key": key, "value": "v"}) + "\n"
+    for number, keys in rows.KEYS.items()
+    for offset, key in enumerate(keys)
+)
+OTHERS = shows("TOPIC@1", "TOPIC@2")
+HISTORY_OF_ALL = shows("TOPIC\t1\t", "TOPIC\t2\t")
+HISTORY_OF_FIRST = shows("TOPIC\t0\t", without=("TOPIC\t[12]\t",))
 COMMANDS: Table = {
     "backup restore-stream": [
-        Covers(
-            run(
-                "backup create FOLDER",
-                "stream rm TOPIC --yes",
-                "backup restore-stream FOLDER TOPIC",
-                "read TOPIC",
-            )
+        Row(
+            run("backup restore-stream FOLDER NAME --as GROUP-copy", "read GROUP-copy"),
+            rows.ALL_VALUES,
+            rows.FIRST_RECORD,
+            back_up,
         )
     ],
-    "bench": "it creates its own streams",
-    "clients": "clients are counted under a topic's name, whatever the partition",
-    "count": [Covers(run("count TOPIC"), contains(str(len(VALUES))))],
-    "export": [Covers(run("export TOPIC"))],
-    "get": [Covers(each_key("get TOPIC KEY"))],
+    "clients": [Row(run("clients NAME"), shows("TOPIC"), shows("TOPIC"))],
+    "count": [Row(run("count NAME"), shows(r"^4\b"), shows(r"^0\b"))],
+    "export": [
+        Row(run("export NAME"), rows.ALL_RECORDS, rows.NOTHING),
+        Row(run("export NAME --history FOLDER"), rows.ALL_RECORDS, rows.FIRST_RECORD, copy_history),
+    ],
+    "get": [
+        Row(run("get NAME KEY"), shows(rows.VALUES[-1]), fails("key")),
+        Row(run("get NAME key-first --as-of 1"), REFUSED, rows.FIRST_RECORD, FIRST),
+    ],
     "group commit": [
-        Signals(run("group commit TOPIC TOPIC 1"), "each partition has its own offsets"),
-        Covers(run("group commit TOPIC TOPIC latest --all"), has_group_at_the_end),
+        Row(run("group commit GROUP NAME 1"), REFUSED, rows.FIRST_COMMITTED, FIRST),
+        Row(
+            run("group commit GROUP NAME latest"),
+            changes(offset=[1, 2, 2]),
+            rows.FIRST_COMMITTED,
+            FIRST,
+        ),
     ],
-    "group dead-letters": DEAD_LETTERS,
-    "group dismiss": DEAD_LETTERS,
-    "group info": [Covers(run("group info TOPIC --json"), names_all_partitions)],
-    "group ls": [Covers(run("group ls TOPIC --json"), names_all_partitions)],
-    "group resend": DEAD_LETTERS,
-    "group rm": NO_STREAM,
-    "group show": [Covers(run("group show TOPIC"), names_all_partitions)],
-    "history copy": [Covers(run(HISTORY), names_all_partitions)],
+    "group dead-letters": on_letters("group dead-letters NAME", rows.only_first("the job fails")),
+    "group dismiss": on_letters("group dismiss NAME --all", shows("1")),
+    "group resend": on_letters("group resend NAME 0", shows("1")),
+    "history copy": [Row(run("history copy NAME FOLDER"), OTHERS, rows.only_first("TOPIC"), FIRST)],
     "history expire": [
-        Covers(run(HISTORY, "history expire FOLDER TOPIC --older-than 1ms"), names_all_partitions)
+        Row(
+            run("history expire FOLDER NAME --older-than 1ms"),
+            OTHERS,
+            rows.only_first("TOPIC"),
+            copy_history,
+        )
     ],
-    "history ls": [Covers(run(HISTORY, "history ls FOLDER TOPIC"), contains("TOPIC\t2\t"))],
-    "history verify": [Covers(run(HISTORY, "history verify FOLDER TOPIC"), contains("TOPIC\t2\t"))],
-    "import": [Covers(import_own_export, has_each_key_twice_in_one_partition)],
+    "history ls": [
+        Row(run("history ls FOLDER NAME"), HISTORY_OF_ALL, HISTORY_OF_FIRST, copy_history)
+    ],
+    "history verify": [
+        Row(run("history verify FOLDER NAME"), HISTORY_OF_ALL, HISTORY_OF_FIRST, copy_history)
+    ],
+    "import": [Row(run("import NAME", stdin=EXPORT), rows.SPLIT, rows.NOT_SPLIT)],
     "index create": [
-        Signals(run("index create TOPIC other header:a"), "add --all-partitions"),
-        Covers(run(INDEX_ALL), last_has_index),
+        Row(run("index create NAME other header:a"), rows.INDEXED, rows.FIRST_INDEXED)
     ],
-    "index ls": [Signals(run("index ls TOPIC"), "cute index ls TOPIC@1")],
-    "index rm": [
-        Signals(run("index rm TOPIC by-key"), "use --all-partitions"),
-        Covers(run(INDEX_ALL, "index rm TOPIC by-key --all-partitions"), last_has_no_index),
+    "index ls": [
+        Row(
+            run("index ls NAME"),
+            shows("last"),
+            shows("by-key", without=("last",)),
+            rows.add_last_index,
+        )
     ],
-    "log dump": "it shows a stopped node's files, and each partition has its own",
-    "log export": [Covers(export_stopped_node)],
+    "index rm": [Row(run("index rm NAME by-key"), rows.UNINDEXED, rows.FIRST_UNINDEXED)],
+    "log dump": [
+        Row(run("log dump FOLDER/stopped --stream NAME"), OTHERS, rows.NOTHING, stop_a_node)
+    ],
+    "log export": [reads("log export FOLDER/stopped --stream NAME", stop_a_node)],
     "produce": [
-        Signals(run("produce TOPIC --value v"), "--by-key"),
-        Signals(run("produce TOPIC --key k1 --tombstone"), "--all-partitions"),
-        Covers(
-            each_key("produce TOPIC --key KEY --value v --by-key --partitioner crc32"),
-            has_each_key_twice_in_one_partition,
+        Row(run("produce NAME --key KEY --value v"), rows.APPENDED_BY_KEY, rows.APPENDED_TO_FIRST),
+        Row(
+            run("produce NAME --key KEY --tombstone"), rows.APPENDED_BY_KEY, rows.APPENDED_TO_FIRST
         ),
-        Covers(
-            each_key("produce TOPIC --key KEY --tombstone --all-partitions"),
-            has_each_key_twice_in_one_partition,
-        ),
+        Row(run("produce NAME --key-sep :", stdin=KEYED_LINES), rows.SPLIT, rows.NOT_SPLIT),
+        Row(run("produce NAME --value v --if-offset 0"), REFUSED, rows.APPENDED_TO_FIRST),
     ],
-    "read": [Covers(run("read TOPIC"))],
+    "read": [reads("read NAME"), reads("read NAME --from 0")],
     "search": [
-        Signals(run("search TOPIC by-key --prefix k"), "add --all-partitions"),
-        Signals(run("search TOPIC by-key --eq k1"), "add --all-partitions"),
-        Signals(run("search TOPIC by-key=absent"), "add --all-partitions"),
-        Signals(run("search TOPIC header:a!=b"), "add --all-partitions"),
-        Covers(run("search TOPIC by-key --prefix k --all-partitions")),
+        reads("search NAME by-key --prefix k"),
+        reads("search NAME header:a!=b"),
+        Row(run("search NAME by-key=KEY --after 0"), REFUSED, rows.NOTHING, FIRST),
     ],
-    "ship": LOG_LINES,
-    "stream alter": [Covers(run("stream alter TOPIC --config retention.records=77"), is_altered)],
+    "ship": [Row(run("ship NAME FOLDER/app.log"), *[rows.APPENDED_TO_FIRST] * 2, write_log_file)],
+    "stream alter": [
+        Row(run("stream alter NAME --config retention.records=77"), rows.ALTERED, rows.NEEDS_TOPIC)
+    ],
     "stream create": [
-        Covers(run("stream create TOPIC --update --config retention.records=77"), is_altered)
+        Row(
+            run("stream create NAME --update --config retention.records=77"),
+            rows.ALTERED,
+            rows.NEEDS_TOPIC,
+        )
     ],
-    "stream digest": [Covers(run("stream digest TOPIC"), names_all_partitions)],
-    "stream info": [
-        Signals(run("stream info TOPIC"), f"the first of {PARTITION_COUNT} partitions")
-    ],
-    "stream ls": [Covers(run("stream ls TOPIC"), names_all_partitions)],
-    "stream rm": [Covers(run("stream rm TOPIC --yes"), is_deleted)],
+    "stream digest": [Row(run("stream digest NAME"), OTHERS, rows.only_first("TOPIC"))],
+    "stream info": [Row(run("stream info NAME"), OTHERS, rows.only_first("TOPIC"))],
+    "stream ls": [Row(run("stream ls NAME"), OTHERS, rows.only_first("TOPIC"))],
+    "stream rm": [Row(run("stream rm NAME --yes"), rows.is_deleted, rows.NEEDS_TOPIC)],
     "stream trim": [
-        Signals(run("stream trim TOPIC --before 1"), "--before TIME or latest"),
-        Signals(run("stream trim TOPIC --before 1 --dry-run"), "--before TIME or latest"),
-        Covers(run("stream trim TOPIC --before latest --yes"), is_empty),
+        Row(run("stream trim NAME --before 1 --yes"), REFUSED, rows.FIRST_TRIMMED, FIRST),
+        Row(
+            run("stream trim NAME --before latest --yes"),
+            changes(start=[1, 2, 2]),
+            rows.FIRST_TRIMMED,
+            FIRST,
+        ),
     ],
-    "tail": [Covers(tail)],
-    "token create": "its patterns are matched against a topic's name, whatever the partition",
-    "token revoke": NO_STREAM,
+    "tail": [reads("tail NAME -n 99")],
+    "token create": [
+        Row(run("token create GROUP --role read --streams NAME"), shows(), rows.INVALID_PATTERN)
+    ],
+}
+
+COMMANDS_WITHOUT_A_STREAM = {
+    *("backup create", "backup follow", "backup ls", "backup restore", "backup unfollow"),
+    *("backup verify", "bench", "certs init", "doctor", "drill", "log verify", "node", "sim"),
+    *("cluster add", "cluster bootstrap", "cluster can-stop", "cluster drain", "cluster failback"),
+    *("cluster remove", "cluster status", "cluster transfer", "cluster undrain"),
+    *("group info", "group ls", "group rm", "group show"),
+    *("recover force", "recover inspect", "recover rejoin", "recover unfence"),
+    *("support-bundle", "token ls", "token revoke", "up"),
 }

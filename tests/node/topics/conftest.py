@@ -11,6 +11,8 @@ import pytest
 from cute_logger.client import AsyncClient
 from support.command import Finished, cute_here
 
+from .helpers import has_topic_names
+
 
 @pytest.fixture
 async def log(node: Any) -> AsyncIterator[AsyncClient]:
@@ -24,3 +26,22 @@ def shell(node: Any):
         return await cute_here("--server", node.config.http_url, *shlex.split(line))
 
     return run
+
+
+@pytest.fixture
+def nodes(request: pytest.FixtureRequest, layout: str) -> list[Any]:
+    """The nodes of the fixture that the test's module names as `layout`, with the leader first."""
+    started = request.getfixturevalue(layout)
+    return started if isinstance(started, list) else [started]
+
+
+@pytest.fixture
+def leader(nodes: list[Any]) -> Any:
+    return nodes[0]
+
+
+@pytest.fixture
+async def entry(nodes: list[Any]) -> Any:
+    """The node that gets the requests: a single node, or a follower."""
+    await has_topic_names(*nodes)
+    return nodes[-1]

@@ -2,127 +2,202 @@
 
 from __future__ import annotations
 
+import json
 import re
+from typing import Any
 
 import msgspec
 
 from cute_logger.node.http.routes import ROUTES as DECLARED
 
-from .rows import (
-    DEAD_LETTERS,
-    LOG_LINES,
-    PARTITION_COUNT,
-    VALUES,
-    Call,
-    Covers,
-    Signals,
-    Table,
-    Topic,
-    is_altered,
-    is_deleted,
-    names_all_partitions,
-)
+from . import rows
+from .rows import ALL_KEYS, KEY, REFUSED, Call, Refusal, Row, Table, Topic, fails, shows
 
 STREAM = "/v1/streams/{stream}"
 POSITION = "/v1/groups/{group}/streams/{stream}"
-HEADER = f"Cute-Partitions: {PARTITION_COUNT}"
 
 
-def routes_with_a_stream() -> set[str]:
-    found = {"POST /v1/logs"}  # OTLP names its stream in a header
+def declared_routes() -> dict[str, set[str]]:
+    """Return the names of each route's parameters and of the fields of its body."""
+    found = {}
     for route in DECLARED:
         types = filter(None, (route.query, route.body and route.body.json))
-        described = str([*map(msgspec.inspect.type_info, types)])
-        if "{stream}" in route.path or re.search(r"name='(stream|topic)s?'", described):
-            found.add(f"{route.method} {route.path}")
+        fields = re.findall(r"name='(\w+)'", str([*map(msgspec.inspect.type_info, types)]))
+        found[f"{route.method} {route.path}"] = {*fields, *re.findall(r"{(\w+)}", route.path)}
     return found
 
 
-def request(line: str, body: object = None, status: int | None = None) -> Call:
-    """Return a call that gives the response as text; without `status`, it must succeed."""
+def request(line: str, body: object = None, **headers: str) -> Call:
+    """Return a call that gives the body of the response, and of each page that follows it."""
+    method, path = line.format(stream="NAME", group="GROUP", index="{index}", key="{key}").split()
+
+    async def send(topic: Topic, path: str, body: object) -> str:
+        data = body if body is None or isinstance(body, str) else topic.fill(json.dumps(body))
+        sent = {"Content-Type": "text/plain" if isinstance(body, str) else "application/json"}
+        sent |= {name.replace("_", "-"): topic.fill(value) for name, value in headers.items()}
+        url = topic.node.url(topic.fill(path))
+        async with topic.node.http.request(method, url, data=data, headers=sent) as response:
+            text = await response.text()
+        assert response.status < 500, text
+        if not response.ok:
+            problem = json.loads(text)
+            raise Refusal(problem["detail"], problem["code"], problem.get("partitions"))
+        return text
 
     async def call(topic: Topic) -> str:
-        names = {"stream": topic.name, "group": topic.name, "index": "by-key", "key": "absent"}
-        method, path = line.format_map(names).split()
-        data = body and msgspec.json.encode(body).replace(b"TOPIC", topic.name.encode())
-        url, headers = topic.node.url(path), {"Content-Type": "application/json"}
-        async with topic.node.http.request(method, url, data=data, headers=headers) as response:
-            text = await response.text()
-        assert response.status == status if status else response.ok, text
-        return f"Cute-Partitions: {response.headers.get('Cute-Partitions')}\n{text}"
+        pages = [await send(topic, path, body)]
+        while cursor := re.search(r'"cursor":"([^"]+)"', pages[-1]):
+            if isinstance(body, dict):
+                pages.append(await send(topic, path, {**body, "cursor": cursor[1]}))
+            else:
+                pages.append(await send(topic, f"{path}&cursor={cursor[1]}", body))
+        return "\n".join(pages)
 
     return call
 
 
-def with_header(
-    route: str, query: str = "", body: object = None, status: int | None = None
-) -> Table:
-    return {route: [Signals(request(route + query, body, status), HEADER)]}
+def table(*entries: tuple[str, Row]) -> Table:
+    found: Table = {}
+    for route, each in entries:
+        found.setdefault(route, []).append(each)
+    return found
 
 
-def each_key(line: str) -> Call:
-    async def call(topic: Topic) -> list[str]:
-        return [await request(line.replace("KEY", key))(topic) for key in VALUES]
+def row(
+    line: str,
+    whole: rows.Check,
+    first: rows.Check,
+    body: object = None,
+    prepare: Call | None = None,
+    **headers: str,
+) -> tuple[str, Row]:
+    """Return a route and its row. In `line`, `{key=a}` is the parameter `key` with the value a."""
+    route = re.sub(r"{(\w+)=[^}]*}", r"{\1}", line.partition("?")[0])
+    filled = re.sub(r"{\w+=([^}]*)}", r"\1", line)
+    return route, Row(request(filled, body, **headers), whole, first, prepare)
 
-    return call
+
+def keyed(*keys: str) -> dict[str, Any]:
+    return {"records": [{"key": key, "value": "v"} for key in keys]}
 
 
-async def list_indexes_of_all(topic: Topic) -> str:
-    await topic.cute("index create TOPIC by-key key --all-partitions")
-    return await request("GET /v1/indexes?streams={stream}")(topic)
+async def add_json_record(topic: Topic) -> None:
+    await topic.log.produce(f"{topic.name}@2", json={"service": "pay"})
 
 
-RECORDS = {"records": [{"value": "value"}]}
-ROUTES: Table = {
-    "GET /v1/streams": [Covers(request("GET /v1/streams?streams={stream}"), names_all_partitions)],
-    **with_header(f"GET {STREAM}"),
-    f"PUT {STREAM}": [Covers(request(f"PUT {STREAM}"), names_all_partitions)],
-    f"PATCH {STREAM}": [
-        Covers(request(f"PATCH {STREAM}", {"config": {"retention.records": 77}}), is_altered)
-    ],
-    f"DELETE {STREAM}": [Covers(request(f"DELETE {STREAM}"), is_deleted)],
-    **with_header(f"POST {STREAM}/trim", body={"before": 1}),
-    f"POST {STREAM}/resend": DEAD_LETTERS,
-    f"POST {STREAM}/dismiss": DEAD_LETTERS,
-    f"GET {STREAM}/dead-letters": DEAD_LETTERS,
-    **with_header(f"POST {STREAM}/records", body=RECORDS),
-    f"GET {STREAM}/records": [
-        Signals(request(f"GET {STREAM}/records"), HEADER),
-        Signals(request(f"GET {STREAM}/records?partition=all", status=400), "/v1/log?streams="),
-    ],
-    "POST /v1/logs": LOG_LINES,
-    "POST /v1/logs/lines": LOG_LINES,
-    "GET /v1/log": [Covers(request("GET /v1/log?streams={stream}"))],
-    **with_header(f"GET {STREAM}/idempotency/{{key}}", status=404),
-    **with_header(f"GET {STREAM}/idempotency", "?key=absent", status=404),
-    f"GET {STREAM}/keys/{{key}}": [
-        Signals(request(f"GET {STREAM}/keys/absent", status=404), "partition=all"),
-        Covers(each_key(f"GET {STREAM}/keys/KEY?partition=all")),
-    ],
-    f"GET {STREAM}/keys": [
-        Signals(request(f"GET {STREAM}/keys?key=absent", status=404), "partition=all"),
-        Covers(each_key(f"GET {STREAM}/keys?key=KEY&partition=all")),
-    ],
-    **with_header(f"GET {STREAM}/search", "?index=by-key&prefix=k"),
-    **with_header(f"POST {STREAM}/search", body={"any": [[{"index": "by-key", "eq": "k1"}]]}),
-    **with_header(f"GET {STREAM}/counts"),
-    **with_header(f"GET {STREAM}/hints"),
-    **with_header(f"GET {STREAM}/indexes"),
-    **with_header(f"GET {STREAM}/indexes/{{index}}"),
-    **with_header(f"PUT {STREAM}/indexes/{{index}}", body={"on": "key", "kind": "btree"}),
-    **with_header(f"DELETE {STREAM}/indexes/{{index}}"),
-    **with_header("POST /v1/tx", body={"appends": [{"stream": "TOPIC", **RECORDS}]}),
-    "GET /v1/indexes": [Covers(list_indexes_of_all, names_all_partitions)],
-    "GET /v1/groups": [
-        Covers(request("GET /v1/groups?streams={stream}&waits=1"), names_all_partitions)
-    ],
-    **with_header(f"GET {POSITION}/offset"),
-    **with_header(f"PUT {POSITION}/offset", body={"offset": 1}),
-    **with_header(f"POST {POSITION}/lease", body={"member": "m"}),
-    **with_header(f"DELETE {POSITION}/lease", body={"member": "m"}),
-    **with_header(f"GET {POSITION}/jobs"),
-    **with_header(f"POST {POSITION}/jobs", body={"take": 1}),
-    "GET /v1/clients": "clients are counted under a topic's name, whatever the partition",
-    "POST /v1/tokens": "its patterns are matched against a topic's name, whatever the partition",
-    "GET /v1/backup/segment": "a backup asks for each partition's files, by the partition's id",
+async def hold_first_lease(topic: Topic) -> None:
+    await topic.log.lease(topic.group, f"{topic.name}@0", member="m")
+
+
+FIRST, LETTER, LAST_INDEX = rows.add_first_record, rows.add_dead_letter, rows.add_last_index
+QUERY = {"any": [[{"index": "by-key", "eq": key}] for key in [*ALL_KEYS, "key-first"]]}
+OTLP = {"resourceLogs": [{"scopeLogs": [{"logRecords": [{"body": {"stringValue": "line"}}]}]}]}
+NO_LAST_INDEX = shows("by-key", without=("last",))
+RESTORE = "/v1/backup/restore"
+RUN = {"stream": "NAME", "run": "a"}
+OUTLINE = {"source": "a", "config": {}, "partitions": [{"start": 0, "end": 0}]}
+NO_RESTORE, WHOLE_ONLY = fails("no restore of TOPIC"), fails("a whole stream", "TOPIC@0")
+ROUTES = table(
+    row("GET /v1/streams?streams=NAME", rows.ALL_LISTED, rows.ONE_LISTED),
+    row(f"GET {STREAM}", rows.ALL_PARTITIONS, rows.NOTHING),
+    row(f"PUT {STREAM}", rows.ALL_PARTITIONS, shows()),
+    row(f"PATCH {STREAM}", rows.ALTERED, rows.NEEDS_TOPIC, {"config": {"retention.records": 77}}),
+    row(f"DELETE {STREAM}", rows.is_deleted, rows.NEEDS_TOPIC),
+    row(f"GET {STREAM}/partitioner", rows.ALL_PARTITIONS, rows.NEEDS_TOPIC),
+    row(f"POST {STREAM}/partitioner", rows.ALL_PARTITIONS, rows.NEEDS_TOPIC),
+    row(f"POST {STREAM}/trim", REFUSED, rows.FIRST_TRIMMED, {"before": 1}, FIRST),
+    row(f"POST {STREAM}/resend", REFUSED, rows.NOTHING, {"offset": 0}, LETTER),
+    row(f"POST {STREAM}/dismiss", REFUSED, rows.NOTHING, {"offsets": [0]}, LETTER),
+    row(f"GET {STREAM}/dead-letters", REFUSED, rows.only_first("the job fails"), None, LETTER),
+    row(f"POST {STREAM}/records", rows.APPENDED_BY_KEY, rows.APPENDED_TO_FIRST, keyed(KEY)),
+    row(f"POST {STREAM}/records", rows.refused("/v1/tx"), rows.NOT_SPLIT, keyed(*ALL_KEYS)),
+    row(
+        f"POST {STREAM}/records",
+        REFUSED,
+        rows.APPENDED_TO_FIRST,
+        {**keyed(KEY), "if": {"offset": 0}},
+    ),
+    row(f"GET {STREAM}/records", rows.refused("/v1/log"), rows.FIRST_RECORD, None, FIRST),
+    row("POST /v1/logs", *[rows.APPENDED_TO_FIRST] * 2, OTLP, Cute_Stream="NAME"),
+    row("POST /v1/logs/lines?stream=NAME", *[rows.APPENDED_TO_FIRST] * 2, '{"message": "a"}\n'),
+    row("GET /v1/log?streams=NAME", rows.ALL_RECORDS, rows.NOTHING),
+    *(
+        row(line, shows("TOPIC@2"), fails("unknown"), None, rows.add_receipt)
+        for line in (f"GET {STREAM}/idempotency/{{key=once}}", f"GET {STREAM}/idempotency?key=once")
+    ),
+    row(f"GET {STREAM}/keys/{{key=KEY}}", rows.KEYS_RECORD, fails("unknown_key")),
+    row(f"GET {STREAM}/keys?key=KEY", rows.KEYS_RECORD, fails("unknown_key")),
+    row(f"GET {STREAM}/keys?key=key-first&as_of=1", REFUSED, rows.FIRST_RECORD, None, FIRST),
+    row(f"GET {STREAM}/search?index=by-key&prefix=k", rows.ALL_RECORDS, rows.NOTHING),
+    row(f"POST {STREAM}/search", rows.ALL_RECORDS, rows.NOTHING, QUERY),
+    row(f"POST {STREAM}/search", REFUSED, rows.NOTHING, {**QUERY, "after": 0}, FIRST),
+    row(f"GET {STREAM}/counts?order=asc", shows("TOPIC@1", "TOPIC@2"), rows.NOTHING),
+    row(
+        f"GET {STREAM}/hints?where=servce=pay",
+        shows("service"),
+        shows(without=("service",)),
+        prepare=add_json_record,
+    ),
+    row(f"GET {STREAM}/indexes", shows("last"), NO_LAST_INDEX, None, LAST_INDEX),
+    row(
+        f"GET {STREAM}/indexes/{{index=last}}",
+        shows("last"),
+        fails("unknown_index"),
+        prepare=LAST_INDEX,
+    ),
+    row(
+        f"PUT {STREAM}/indexes/{{index=other}}",
+        rows.INDEXED,
+        rows.FIRST_INDEXED,
+        {"on": "header:a", "kind": "btree"},
+    ),
+    row(f"DELETE {STREAM}/indexes/{{index=by-key}}", rows.UNINDEXED, rows.FIRST_UNINDEXED),
+    row(
+        "POST /v1/tx",
+        rows.SPLIT,
+        rows.NOT_SPLIT,
+        {"appends": [{"stream": "NAME", **keyed(*ALL_KEYS)}]},
+    ),
+    row(
+        "POST /v1/tx",
+        REFUSED,
+        rows.FIRST_COMMITTED,
+        {"commits": [{"group": "GROUP", "stream": "NAME", "offset": 1}]},
+        FIRST,
+    ),
+    row("GET /v1/indexes?streams=NAME", shows("last"), NO_LAST_INDEX, None, LAST_INDEX),
+    row("GET /v1/groups?streams=NAME", rows.ALL_PARTITIONS, rows.only_first("TOPIC@0")),
+    row("GET /v1/groups?stream=NAME", rows.refused("`streams`"), rows.only_first("TOPIC@0")),
+    row(f"GET {POSITION}/offset", REFUSED, rows.only_first('"offset":0')),
+    row(f"PUT {POSITION}/offset", REFUSED, rows.FIRST_COMMITTED, {"offset": 1}, FIRST),
+    row(f"POST {POSITION}/lease", REFUSED, rows.only_first('"lease"'), {"member": "m"}),
+    row(f"DELETE {POSITION}/lease", REFUSED, rows.NOTHING, {"member": "m"}, hold_first_lease),
+    row(f"GET {POSITION}/jobs", REFUSED, rows.NOTHING),
+    row(f"POST {POSITION}/jobs", REFUSED, rows.FIRST_RECORD, {"take": 9}, FIRST),
+    row("GET /v1/clients?stream=NAME", shows("TOPIC"), shows("TOPIC")),
+    row(
+        "POST /v1/tokens",
+        shows(),
+        rows.INVALID_PATTERN,
+        {"name": "GROUP", "role": "read", "streams": ["NAME"]},
+    ),
+    row(f"PUT {RESTORE}", fails("stream_exists"), WHOLE_ONLY, RUN | {"outline": OUTLINE}),
+    row(f"POST {RESTORE}/piece", NO_RESTORE, WHOLE_ONLY, RUN | {"sequence": 0, "piece": {}}),
+    row(f"POST {RESTORE}/publication", NO_RESTORE, WHOLE_ONLY, RUN | {"source": "a", "pieces": 0}),
+    row(f"DELETE {RESTORE}", shows(), WHOLE_ONLY, RUN),
+)
+
+ROUTES_WITHOUT_A_STREAM = {
+    *("GET /livez", "HEAD /livez", "GET /readyz", "HEAD /readyz", "GET /metrics"),
+    *("GET /v1/openapi.json", "GET /v1/openapi-clients.json"),
+    *("GET /v1/dead-letters", "GET /v1/group-notes", "POST /v1/producers"),
+    *("GET /v1/groups/{group}", "DELETE /v1/groups/{group}"),
+    *("GET /v1/tokens", "DELETE /v1/tokens/{token}"),
+    *("GET /v1/cluster", "POST /v1/cluster/found", "POST /v1/cluster/leader"),
+    *("POST /v1/cluster/members", "GET /v1/cluster/members/{member}"),
+    *("DELETE /v1/cluster/members/{member}", "PUT /v1/cluster/members/{member}/drain"),
+    "DELETE /v1/cluster/members/{member}/drain",
+    *("POST /v1/backup", "GET /v1/backup/checkpoint", "GET /v1/backup/log"),
+    *("PUT /v1/backup/hold", "DELETE /v1/backup/hold", "POST /v1/backup/verification"),
+    *("POST /v1/backup/archive", "DELETE /v1/backup/archive", "GET /v1/backup/segment"),
 }

@@ -7,18 +7,26 @@ import json
 
 import pytest
 
-from cute_logger.client import AsyncClient, Client, Forbidden, InvalidRequest, UnknownStream
+from cute_logger.client import (
+    AsyncClient,
+    Client,
+    Forbidden,
+    InvalidRequest,
+    TxAppend,
+    UnknownStream,
+)
 from cute_logger.common.attempts import IF_STREAM_ID_HEADER
 from cute_logger.node.kafka.protocol.errors import INVALID_PARTITIONS, INVALID_REQUEST
 from cute_logger.replication import errors
+from cute_logger.replication.engine.state_size import INDEX_BYTES, POSITION_BYTES, STREAM_BYTES
 from support.kafka import kafka
-from support.waiting import DEADLINE_S
+from support.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.slow
 
 ORDERS = "/v1/streams/orders"
 ROOT = "root-token-of-these-tests-0123456789"
-THREE = ["orders", "orders@1", "orders@2"]
+THREE = ["orders@0", "orders@1", "orders@2"]
 
 
 async def names(log: AsyncClient) -> list[str]:
@@ -129,6 +137,97 @@ async def test_settings_refused_after_the_partitions_are_no_plain_refusal(
     assert await retention(log) == [-1] * 3
 
 
+async def test_compacted_stream_with_records_is_refused_by_both_protocols(node, log) -> None:
+    compact = {"cleanup.policy": "compact"}
+    await log.create_stream("orders")
+    await log.produce("orders", "a", key="k")
+    body = {"partitions": 3, "config": compact}
+    problem = await node.refused("PATCH", ORDERS, "invalid_request", json=body)
+    assert "topics.md#copying-to-another-number-of-partitions" in problem["detail"]
+    assert (await log.stream("orders")).config["cleanup.policy"] == "delete"
+
+    await log.alter_stream("orders", compact, partitions=1)
+    await node.refused("PATCH", ORDERS, "invalid_request", json={"partitions": 3})
+    async with kafka(node.config.http) as end:
+        topics = [{"name": "orders", "partition_count": 3}]
+        (result,) = (await end.ask("CreatePartitions", topics=topics, timeout_ms=60_000))["topics"]
+    assert (result["error"], result["message"]) == (INVALID_REQUEST, problem["detail"])
+    assert await names(log) == ["orders"]
+
+
+async def test_idle_consumers_and_workers_start_at_zero(log) -> None:
+    await log.create_stream("orders", partitions=2)
+    await log.create_stream("mails")
+    async with log.work("orders", group="workers", partition="all", until_empty=True) as jobs:
+        assert [job async for job in jobs] == []
+    async with log.consume("mails", group="consumer"):
+        await log.alter_stream("orders", partitions=3)
+        await log.alter_stream("mails", partitions=2)
+    assert await log.committed_offset("workers", "orders@2") == 0
+    assert await log.committed_offset("consumer", "mails@1") == 0
+
+
+async def test_moved_retries_get_their_receipts_after_a_restart_despite_conditions(
+    node, log
+) -> None:
+    await log.create_stream("orders", partitions=2)
+    await log.produce("orders@1", "a", idempotency_key="append")
+    await log.transact([TxAppend("orders@1", ["b"])], idempotency_key="transaction")
+    await log.alter_stream("orders", partitions=3)
+    await log.produce("orders@2", "c")
+    await node.restart()
+
+    retried = await log.produce("orders@2", "a", idempotency_key="append", if_offset=0)
+    assert (retried.stream, retried.first_offset, retried.duplicate) == ("orders@1", 0, True)
+    part = TxAppend("orders@2", ["b"], if_offset=0)
+    (retried,) = (await log.transact([part], idempotency_key="transaction")).appends
+    assert (retried.stream, retried.first_offset, retried.duplicate) == ("orders@1", 1, True)
+    assert [each.high_watermark for each in await log.streams()] == [0, 2, 1]
+
+
+async def test_new_partitions_build_the_shared_index(log) -> None:
+    await log.create_stream("orders")
+    await log.create_index("orders", "by-key", "key")
+    await log.alter_stream("orders", partitions=2)
+    await log.produce("orders@1", "a", key="k")
+
+    async def is_indexed() -> bool:
+        indexes = await log.indexes("orders@1")
+        return [(each.name, each.coverage) for each in indexes] == [("by-key", 1)]
+
+    await until(is_indexed)
+
+
+async def test_validation_by_kafka_refuses_a_compacted_topic(node, log) -> None:
+    await log.create_stream("orders", {"cleanup.policy": "compact"})
+    await log.produce("orders", "a", key="k")
+    async with kafka(node.config.http) as end:
+        topics = [{"name": "orders", "partition_count": 3}]
+        response = await end.ask("CreatePartitions", topics=topics, only_check=True, timeout_ms=1)
+    assert response["topics"][0]["error"] == INVALID_REQUEST
+
+
+async def test_moved_retry_of_a_delayed_record_gets_the_original_due_time(log) -> None:
+    await log.create_stream("orders")
+    await log.produce("orders", "a", idempotency_key="k", delay=60)
+    await log.alter_stream("orders", partitions=2)
+    assert (await log.produce("orders@1", "a", idempotency_key="k", delay=90)).duplicate
+
+
+async def test_memory_for_new_partitions_includes_positions_and_indexes(
+    node, log, monkeypatch
+) -> None:
+    await log.create_stream("orders")
+    await log.commit_offset("g", "orders", 0)
+    await log.create_index("orders", "by-key", "key")
+    needed = 2 * (STREAM_BYTES + INDEX_BYTES + POSITION_BYTES + len("g"))
+    memory = node.replica._engine.background.memory
+    asked: list[int] = []
+    monkeypatch.setattr(memory, "has_room", lambda more=0: asked.append(more) or True)
+    await log.alter_stream("orders", partitions=3)
+    assert needed in asked
+
+
 async def test_concurrent_calls_end_at_the_largest_total(log) -> None:
     await log.create_stream("orders")
     totals = [3, 6, 6, 2, 5]
@@ -151,7 +250,7 @@ async def test_partition_gets_no_partitions_of_its_own(node, log) -> None:
         ]
         response = await end.ask("CreatePartitions", topics=topics, timeout_ms=60_000)
     assert [each["error"] for each in response["topics"]] == [INVALID_REQUEST, INVALID_PARTITIONS]
-    assert await names(log) == THREE
+    assert await names(log) == ["orders", *THREE[1:]]
 
 
 @pytest.mark.parametrize("body", [{"partitions": 3}, {"config": {"retention.records": 7}}])

@@ -38,7 +38,7 @@ async def test_members_have_their_partitions_before_any_commit(node, log, shell,
         await asyncio.to_thread(consumer.commit, offsets=offsets, asynchronous=False)
         shown = (await shell("group show billing")).stderr
         assert "orders@2: at offset 0; 0 behind; assigned to client till at " in shown
-        assert "; assigned orders, orders@1, orders@2" in shown
+        assert "; assigned orders@0, orders@1, orders@2" in shown
     finally:
         await asyncio.to_thread(consumer.close)
 

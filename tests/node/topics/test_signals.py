@@ -1,4 +1,4 @@
-"""Topics in a transaction's response, and in a `cute tail` that outlasts their growth."""
+"""A `cute tail` that outlasts the growth of its stream."""
 
 from __future__ import annotations
 
@@ -12,22 +12,6 @@ from support.command import start_cute
 from support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
-
-
-async def test_forwarded_transaction_names_the_topic(cluster) -> None:
-    leader, follower, _ = cluster
-    await leader.call("PUT", "/v1/streams/orders", status=201, json={"partitions": 3})
-
-    async def headers(accept: str, *streams: str) -> tuple[str | None, str | None]:
-        body = {"appends": [{"stream": name, "records": [{"value": "v"}]} for name in streams]}
-        url = follower.url("/v1/tx")
-        async with follower.http.post(url, json=body, headers={"Accept": accept}) as response:
-            assert response.status == 200
-            return response.headers.get("Cute-Topic"), response.headers.get("Cute-Partitions")
-
-    assert await headers("application/json", "orders@1") == (None, None)
-    assert await headers("application/json", "orders@1", "orders") == ("orders=3", "3")
-    assert await headers("application/msgpack", "orders") == ("orders=3", None)
 
 
 async def test_tail_follows_added_partitions_from_their_start(node, log) -> None:

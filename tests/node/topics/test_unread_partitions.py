@@ -32,9 +32,9 @@ async def node(start_node: Any, request: pytest.FixtureRequest) -> Any:
 async def orders(log: AsyncClient) -> None:
     """A topic whose last partition is empty; `billing` has read the first."""
     await log.create_stream("orders", partitions=4)
-    for name in ("orders", *WRITTEN):
+    for name in ("orders@0", *WRITTEN):
         await log.produce(name, "order")
-    await log.commit_offset("billing", "orders", 1)
+    await log.commit_offset("billing", "orders@0", 1)
 
 
 async def reported(node: Any, log: AsyncClient) -> dict[str, list[str]]:
@@ -65,7 +65,7 @@ async def test_group_is_reported_until_it_reads_each_written_partition(node, log
 
 
 async def test_commands_name_the_partitions_on_stderr(shell) -> None:
-    note = "does not read 2 partitions of orders (orders@1, orders@2); to read all, pass partition="
+    note = "2 partitions of orders (orders@1, orders@2); to read all, pass orders and partition="
     for line in ("group show billing", "doctor"):
         done = await shell(line)
         assert note in done.stderr
@@ -75,9 +75,9 @@ async def test_commands_name_the_partitions_on_stderr(shell) -> None:
 async def test_piped_listings_name_the_partitions_without_reads(shell, monkeypatch) -> None:
     monkeypatch.delattr(Applications, "with_wait")
     for line, output in (
-        ("group ls", b"billing\torders\t1\t1\t0\t-\t-\n"),
-        ("group info billing", b"billing\torders\t1\t1\t0\t-\t-\n"),
-        ("group show billing --json", b'{"orders": []}\n'),
+        ("group ls", b"billing\torders@0\t1\t1\t0\t-\t-\n"),
+        ("group info billing", b"billing\torders@0\t1\t1\t0\t-\t-\n"),
+        ("group show billing --json", b'{"orders@0": []}\n'),
     ):
         done = await shell(line)
         assert (done.code, done.stdout) == (0, output)
@@ -87,9 +87,9 @@ async def test_piped_listings_name_the_partitions_without_reads(shell, monkeypat
 async def test_groups_that_chose_their_partitions_are_not_reported(node, log) -> None:
     await log.commit_offset("second-only", "orders@1", 0)
     for group, pattern in (("sampler", "@orders@0"), ("whole", "@ord*"), ("billing", "@stock")):
-        await log.commit_offset(group, "orders", 1)
+        await log.commit_offset(group, "orders@0", 1)
         await log.commit_offset(group, pattern, 0)
-    await log.commit_offset("subscriber", "orders", 1)
+    await log.commit_offset("subscriber", "orders@0", 1)
     await join_alone(node.config.http, "subscriber", "orders")
     for group, partition in (("assigned", "orders"), ("assigned-third", "orders@2")):
         from_kafka = OffsetCommit(group, partition, 1, may_be_ahead=True)
@@ -104,7 +104,7 @@ async def test_jobs_on_all_partitions_are_not_reported_between_runs(
 ) -> None:
     async with log.consume("orders", group="billing", partition="all", until_empty=True) as records:
         assert [record.stream async for record in records]
-    async with log.work("orders", group="packers", partition="all", until_empty=True) as jobs:
+    async with log.work("orders", group="packers", until_empty=True) as jobs:
         async for job in jobs:
             async with job:
                 pass
@@ -120,7 +120,7 @@ async def test_series_goes_to_a_loss_before_unread_partitions(node, log, monkeyp
     await log.produce("stock", "item", create=True)
     await log.commit_offset("other", "stock", 0)
     assert await series(node, "cute_group_backlog") == {"other": 1}
-    await log.commit_offset("billing", "orders", 1)
+    await log.commit_offset("billing", "orders@0", 1)
     assert await series(node, GAUGE) == {"billing": 2}
     await log.trim("stock", 1)
     assert await series(node, "cute_group_backlog") == {"other": 1}
@@ -131,7 +131,7 @@ async def test_work_does_not_grow_with_groups_times_partitions(node, log, monkey
     group_count, partition_count = 100, 50
     for name in (await log.create_stream("wide", partitions=partition_count)).partitions:
         await log.produce(name, "record")
-    await log.transact(commits=[TxCommit(f"g{n}", "wide", 1) for n in range(group_count)])
+    await log.transact(commits=[TxCommit(f"g{n}", "wide@0", 1) for n in range(group_count)])
     lookups = []
     find = PositionTable.find
     monkeypatch.setattr(PositionTable, "find", lambda *args: lookups.append(args) or find(*args))

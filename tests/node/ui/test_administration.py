@@ -72,13 +72,13 @@ async def test_topic_actions_cover_all_partitions(shared_cluster: ProcessCluster
     await admin.create_topics([NewTopic("clicks", 3, 1)])
     await admin.close()
     async with AsyncClient(url) as log:
-        for count, name in enumerate(["clicks", "clicks@1", "clicks@2"], 1):
+        for count, name in enumerate(["clicks@0", "clicks@1", "clicks@2"], 1):
             await log.produce(name, [Record("x", key=f"k{count}")] * count)
         await log.commit_offset("billing", "clicks@2", 1)
-    tab = await visit(f"{url}/#/streams/clicks?by=key&q=k3")
+    tab = await visit(f"{url}/#/streams/clicks@0?by=key&q=k3")
     note = tab.get_by_role("note")
     await note.get_by_text("partition 0 of 3, which have 6 records in total").wait_for()
-    await tab.get_by_text("No retained record in clicks matches. The other partitions").wait_for()
+    await tab.get_by_text("No retained record in clicks@0 matches. The other partitions").wait_for()
     await note.get_by_role("link", name="clicks@2").click()
     await tab.locator(".offset").nth(2).wait_for()
     dialog = tab.get_by_role("dialog")

@@ -155,7 +155,13 @@ async def test_download_has_all_results_as_import_reads_them(
 ) -> None:
     records = [Record.with_json({"n": n % 2}, key=f"k{n % 3}") for n in range(1100)]
     records += [
-        Record(b"\xff", b"\xfe", timestamp=2**63 - 1, header_list=[("a", None), ("a", b"\xff")]),
+        Record(
+            b"\xff",
+            b"\xfe",
+            timestamp=2**63 - 1,
+            offset=0,
+            header_list=[("a", None), ("a", b"\xff")],
+        ),
         Record(None, "gone"),
         Record('{"id": 12345678901234567890}\n\u2028'),
     ]
@@ -196,7 +202,7 @@ async def test_an_imported_download_has_the_last_value_of_each_key(
     await log.produce("prices", changes)
     await log.create_stream("rates", partitions=2)
     for batch in (changes[:500], changes[500:]):
-        await log.produce("rates", [record for record in batch if record.key < b"k3"])
+        await log.produce("rates@0", [record for record in batch if record.key < b"k3"])
         await log.produce("rates@1", [record for record in batch if record.key >= b"k3"])
     odd = changes[1:1100:2]
     tab = await visit(url)
@@ -205,7 +211,7 @@ async def test_an_imported_download_has_the_last_value_of_each_key(
             ("streams/prices", 1, changes),
             ("streams/rates", 2, changes),
             ("streams/prices?by=query&q=odd%3D1", 1, odd),
-            ("streams/rates?by=query&q=odd%3D1&all=1", 2, odd),
+            ("streams/rates?by=query&q=odd%3D1", 2, odd),
         ]
     ):
         await go(tab, "indexes")
@@ -216,9 +222,10 @@ async def test_an_imported_download_has_the_last_value_of_each_key(
         await log.create_stream(copy, compacted, partitions=partitions)
         done = await cute("import", copy, str(file), "--server", url)
         assert (done.code, done.stderr) == (0, ""), place
+        assert b'"rates@0"' not in file.read_bytes(), "an export has stored names"
         copied = []
-        for name in [copy, f"{copy}@1"][:partitions]:
-            copied += await log.read(name, limit=2000)
+        for partition in range(partitions):
+            copied += await log.read(f"{copy}@{partition}", limit=2000)
         assert last_values(copied) == last_values(expected), place
 
 

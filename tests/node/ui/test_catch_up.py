@@ -1,4 +1,4 @@
-"""Status, doctor and the web UI show a real catch-up, even under a leader of 0.11.0."""
+"""Status, doctor and the web UI show a real catch-up, also under a leader of the newest release."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from cute_logger import AsyncClient
 from cute_logger.common.units import KiB, MiB
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP, wait_for_addresses
-from support.builds import RELEASE_0_11, command_of
+from support.builds import command_of
 from support.command import cute_here
 from support.processes import PATIENT, http
+from support.releases import BY_VERSION, NEWEST
 from support.waiting import until
 
 pytestmark = ONE_LOOP
@@ -29,7 +30,7 @@ async def test_progress_is_shown_until_the_catch_up_ends(
 ) -> None:
     cluster = ProcessCluster(tmp_path, 3, (*PATIENT, *SHORT_LOG))
     cluster.initial_members = ["n1", "n2"]
-    cluster.sites["n2"] = replace(cluster.sites["n2"], prefix=command_of(RELEASE_0_11))
+    cluster.sites["n2"] = replace(cluster.sites["n2"], prefix=command_of(BY_VERSION[NEWEST]))
     server = cluster.url("n1")
     monkeypatch.setenv("CUTE_CATCHUP_BYTES_PER_S", "256KiB")
     try:
@@ -54,13 +55,13 @@ async def test_progress_is_shown_until_the_catch_up_ends(
         for command in (["cluster", "status"], ["doctor"]):
             done = await cute_here(*command, "--server", server)
             assert re.search(PROGRESS, done.stderr)
-            assert b"has fetched" not in done.stdout  # piped output is as it was released
+            assert b"has fetched" not in done.stdout  # piped output has only the table
         done = await cute_here("cluster", "status", "--json", "--server", server)
         catch_up = json.loads(done.stdout)["nodes"][2]["catch_up"]
         assert 0 < catch_up["fetched_bytes"] < catch_up["total_bytes"] < 25 * MiB
 
         _, released, _ = await http("GET", f"{cluster.url('n2')}/v1/cluster")
-        assert released["nodes"][1]["version"] == "0.11.0"
+        assert released["nodes"][1]["version"] == NEWEST
         assert released["nodes"][2]["has_caught_up"] is False  # it has read the same report
 
         cluster.kill("n3")

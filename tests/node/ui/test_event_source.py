@@ -38,7 +38,8 @@ class Link:
     def cut(self) -> None:
         self.is_up = False
         while self._writers:
-            self._writers.pop().transport.abort()
+            writer = self._writers.pop()  # it warns if it is collected before it closes
+            writer.transport.abort()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         from_node, to_node = await asyncio.open_connection(*self.node.config.http)

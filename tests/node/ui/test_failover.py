@@ -91,6 +91,7 @@ async def test_page_shows_each_nodes_reads_and_no_old_rates_without_a_majority(
     # Requests for the frozen members have timed out by now, which must not discredit this node.
     streams = await tab.evaluate("import('./page/api.js').then((api) => api.get('v1/streams'))")
     assert [stream["name"] for stream in streams["streams"]] == ["s"]
+    await tab.get_by_text("It may be stale.").wait_for()
     assert (
         await tab.evaluate("import('./page/format.js').then((format) => format.about(0))")
         == "under 1 s"

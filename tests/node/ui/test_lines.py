@@ -117,11 +117,9 @@ async def test_any_value_can_be_picked_and_stays_text(single: ProcessCluster, vi
         await shows(tab, ".message", expected)
         await tab.go_back()
 
+    with_their_texts = {3: ["m3", "m2"], 6: ["m6", "m5"]}  # 4711 and true
     for number in range(len(odd)):
-        await pick(f"m{number}", f"Only this {name}", [f"m{number}"])
-    await tab.goto(f"{address}?q=message=9287404148826463")
-    await tab.get_by_text('write message="9287404148826463"').wait_for()
-    await tab.go_back()
+        await pick(f"m{number}", f"Only this {name}", with_their_texts.get(number, [f"m{number}"]))
     await pick("m1", f"Exclude this {name}", [each for each in every if each != "m1"])
     await pick("[31m", "Only this request.a/b", [last])
     await pick("[31m", "Only this shadowed", [last])
@@ -161,7 +159,7 @@ async def test_an_address_of_one_partition_shows_only_that(single: ProcessCluste
         await log.produce("halves@1", [line("second")])
     tab = await visit(f"{address}@1")
     await shows(tab, ".message", ["second"])
-    await tab.goto(f"{address}?by=query&q=level=INFO")
+    await tab.goto(f"{address}@0?by=query&q=level=INFO")
     await shows(tab, ".message", ["first"])
     await tab.get_by_role("link", name="Log lines").click()
     await shows(tab, ".message", ["second", "first"])
@@ -323,16 +321,16 @@ async def test_numbers_are_compared_and_a_text_is_excluded(single: ProcessCluste
         assert await tab.get_by_label("Without this text").input_value() == "new"
 
 
-async def test_one_click_includes_numbers_stored_as_text(single: ProcessCluster, visit) -> None:
+async def test_one_click_includes_values_of_the_other_type(single: ProcessCluster, visit) -> None:
     access = {"host": "web-1", "file": "access.log", "status": 500}
-    records = [line("old", status="503")]
+    records = [line("old", status="500")]
     records += [Record(json.dumps(access | {"message": text})) for text in ("new", "disk")]
     address = await stream_of(single, "mixed", records)
     tab = await visit(address)
     for mode in ("follow=1&", ""):
-        await tab.goto(f"{address}?{mode}q=status>=500+status<600")
-        await tab.get_by_text("status>=500 skipped numbers that are stored as text").wait_for()
-        await tab.get_by_role("button", name="status~>=500").click()
+        await tab.goto(f"{address}?{mode}q=status=%22500%22+status<600")
+        await tab.get_by_text("skipped values that are not stored as text").wait_for()
+        await tab.get_by_role("button", name="Use status=500").click()
         await shows(tab, ".message", ["disk", "new", "old"])
         await shows(tab, ".mismatches", [])
     await tab.get_by_label("Without this text").fill("disk")

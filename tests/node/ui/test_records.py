@@ -226,7 +226,7 @@ async def test_a_timestamp_beyond_any_date_is_shown_as_a_number(
     await shared_cluster.leader()
     async with AsyncClient(shared_cluster.url("n1")) as log:
         await log.create_stream("nanoseconds")
-        await log.produce("nanoseconds", "v", timestamp=1_700_000_000 * 10**9)
+        await log.produce("nanoseconds", Record("v", timestamp=1_700_000_000 * 10**9, offset=0))
     tab = await visit(f"{shared_cluster.url('n1')}/#/streams/nanoseconds")
     await tab.locator(".offset").click()
     await tab.locator("dd", has_text="1700000000000000000 ms").wait_for()
@@ -240,7 +240,9 @@ async def test_text_is_found_in_all_partitions_and_highlighted(
         await log.create_stream("lines", partitions=2)
         await log.create_index("lines", "k", "key")
         await log.produce("lines@1", "x" * 500 + f"müller {MARKUP}", key="a")
-        await log.produce("lines", [Record(r'{"user": "M\u00FCller"}', "a"), Record("Meier", "a")])
+        await log.produce(
+            "lines@0", [Record(r'{"user": "M\u00FCller"}', "a"), Record("Meier", "a")]
+        )
         await log.produce("lines", [rb"at \\host\share", "=" * 150 + "end"])
     tab = await visit(f"{shared_cluster.url('n1')}/#/streams/lines")
     await tab.locator(".offset").first.wait_for()
@@ -255,7 +257,7 @@ async def test_text_is_found_in_all_partitions_and_highlighted(
         await tab.get_by_role("button", name="Find").click()
         await tab.locator("mark", has_text=text).wait_for()
         assert await tab.locator("mark").all_inner_texts() == [text]
-    address = f"{shared_cluster.url('n1')}/#/streams/lines?all=1&contains=%3Cimg"
+    address = f"{shared_cluster.url('n1')}/#/streams/lines?contains=%3Cimg"
     for way in ("by=query&q=k%3Da", "by=index&index=k&q=a", "by=key&q=a", "by=newest"):
         await tab.goto(f"{shared_cluster.url('n1')}/#/streams")
         await tab.goto(f"{address}&{way}")

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from itertools import product
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -13,12 +16,16 @@ import pytest_asyncio
 from aiokafka import AIOKafkaConsumer
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.common.partitioners import partition_of
 from cute_logger.common.patterns import Patterns
 from cute_logger.testing.cluster import ProcessCluster
-from support.browser import ONE_LOOP, shows
+from support.browser import ONE_LOOP, shows, wait_for_addresses
+from support.builds import command_of
 from support.dead_letters import fail_jobs
 from support.extent import extent
 from support.kafka import join_alone
+from support.processes import PATIENT
+from support.releases import BY_VERSION
 
 pytestmark = ONE_LOOP
 
@@ -41,8 +48,8 @@ async def log(url: str) -> AsyncIterator[AsyncClient]:
 async def fill(log: AsyncClient, topic: str) -> None:
     """Create three partitions with the values p0, p1 and p2."""
     await log.create_stream(topic, partitions=3)
-    for number, name in enumerate([topic, f"{topic}@1", f"{topic}@2"]):
-        await log.produce(name, f"p{number}", key="k")
+    for number in range(3):
+        await log.produce(f"{topic}@{number}", f"p{number}", key="k")
 
 
 async def test_topic_has_one_row_and_one_page(url: str, log: AsyncClient, visit) -> None:
@@ -69,16 +76,170 @@ async def test_topic_has_one_row_and_one_page(url: str, log: AsyncClient, visit)
     await shows(tab, VALUES, ["p0"])
     for address, values in {
         "%402/0": ["p2"],
-        "/0": ["p0"],
         "@1": ["new", "p1"],
-        "?by=offset&q=0": ["p0"],
-        "?by=newest&all=1": ["new", "p2", "p1", "p0"],
-        "?by=key&q=k": ["p0"],
+        "?by=key&q=k": ["p2", "p1", "p0"],
+        "@0/0": ["p0"],
+        "?by=query&contains=p&order=asc": ["p0", "p1", "p2"],
+        "@0?by=key&q=k": ["p0"],
     }.items():
         await tab.goto(f"{url}/#/streams/payments{address}")
         await shows(tab, VALUES, values)
     await tab.get_by_role("link", name="Whole topic").click()
     await tab.get_by_text("3 records in total.", exact=True).wait_for()
+    for address in "/0", "?by=offset&q=0":
+        await tab.goto(f"{url}/#/streams/payments{address}")
+        await tab.get_by_text("An offset belongs to one partition").wait_for()
+        await tab.get_by_role("link", name="payments@2").click()
+        await shows(tab, VALUES, ["p2"])
+
+
+async def test_newest_record_of_a_key_is_its_last_commit(url: str, log: AsyncClient, visit) -> None:
+    await log.create_stream("prices", partitions=2)
+    await log.produce("prices@0", [Record("old", "k", timestamp=2_000)])
+    await log.produce("prices@1", [Record("new", "k", timestamp=1_000)])
+    tab = await visit(f"{url}/#/streams/prices?by=key&q=k")
+    await shows(tab, VALUES, ["new", "old"])
+
+
+async def test_indexes_cover_what_the_page_names(url: str, log: AsyncClient, visit) -> None:
+    await fill(log, "carts")
+    tab = await visit(f"{url}/#/streams/carts?show=indexes")
+    dialog = tab.get_by_role("dialog")
+    await tab.get_by_role("button", name="Create an index").click()
+    await dialog.get_by_label("Name", exact=True).fill("by-key")
+    await dialog.get_by_role("textbox", name=re.compile("^On")).fill("key")
+    await dialog.get_by_text("This applies to all 3 partitions.").wait_for()
+    await dialog.get_by_role("button", name="Create").click()
+    await tab.get_by_role("link", name="by-key").wait_for()
+    await tab.get_by_role("link", name="carts@0").click()
+    await tab.get_by_role("heading", name="carts@0").wait_for()
+    await tab.get_by_role("button", name="Drop").click()
+    await dialog.get_by_text("This applies only to carts@0.").wait_for()
+    await dialog.get_by_role("button", name="Drop").click()
+    await tab.get_by_text("No index on this stream").wait_for()
+    assert [len(await log.indexes(f"carts@{number}")) for number in range(3)] == [0, 1, 1]
+    await tab.get_by_role("link", name="Whole topic").click()
+    await tab.get_by_text("missing in 1 partition").wait_for()
+
+
+async def test_dead_letters_of_all_partitions_are_listed(url: str, log: AsyncClient, visit) -> None:
+    await fill(log, "tasks")
+    await log.create_stream("parked", partitions=2)
+    await fail_jobs(log, "first", stream="tasks@0", dead="parked")
+    await fail_jobs(log, "last", stream="tasks@2", dead="parked@1")
+    await log.commit_offset("audit", "tasks@1", 0)
+    tab = await visit(f"{url}/#/streams/parked")
+    await shows(tab, ".letters h2", [f"1 open dead letter in parked@{number}" for number in (0, 1)])
+    await tab.get_by_role("button", name="Resend").first.click()
+    await tab.get_by_role("dialog").get_by_text("may get this record: audit.").wait_for()
+    await tab.get_by_role("dialog").get_by_role("button", name="Resend").click()
+    await tab.get_by_text("Resent: tasks@0, offset 2.").wait_for()
+
+
+async def test_resend_to_other_groups_needs_consent(url: str, log: AsyncClient, visit) -> None:
+    await fail_jobs(log, "lost", stream="bills", dead="bills-failed")
+    await log.commit_offset("accounts", "bills", 1)
+    tab = await visit(f"{url}/#/streams/bills")
+    dialog = tab.get_by_role("dialog")
+    await tab.get_by_role("button", name="Delete").click()
+    await dialog.get_by_text("Its jobs have 1 open dead letter in bills-failed").wait_for()
+    await dialog.get_by_role("button", name="Cancel").click()
+    await tab.goto(f"{url}/#/streams/bills-failed")
+    await tab.get_by_role("button", name="Delete").click()
+    await dialog.get_by_text("Up to 1 open dead letter will be lost").wait_for()
+    await dialog.get_by_role("button", name="Cancel").click()
+    await tab.get_by_role("button", name="Resend").click()
+    await dialog.get_by_role("button", name="Resend").click()
+    await dialog.get_by_text("would process the record again (accounts)").wait_for()
+    await dialog.get_by_role("checkbox").check()
+    await dialog.get_by_role("button", name="Resend").click()
+    await tab.get_by_text("Resent: bills, offset 1.").wait_for()
+
+
+async def test_append_goes_to_its_keys_partition_once(url: str, log: AsyncClient, visit) -> None:
+    await log.create_stream("routed", partitions=3)
+    keys = (f"k{number}" for number in range(100))
+    key = next(
+        key
+        for key in keys
+        if (partition_of(key.encode(), 3, "crc32"), partition_of(key.encode(), 3, "murmur2"))
+        == (2, 1)
+    )
+    tab = await visit(f"{url}/#/streams/routed")
+    dialog = tab.get_by_role("dialog")
+    await tab.get_by_role("button", name="Alter").click()
+    await dialog.get_by_label("partitioner").select_option("crc32")
+    await dialog.get_by_role("button", name="Alter").click()
+    await tab.get_by_text("routed was altered.").wait_for()
+
+    async def lose_response(route: Any) -> None:
+        assert (await route.fetch()).ok
+        await route.abort()
+
+    for text, partition in (key, "routed@2"), ("", "routed@0"):
+        await tab.route("**/records", lose_response, times=1)
+        await tab.get_by_role("button", name="Append a record").click()
+        await dialog.get_by_role("textbox", name="Key").fill(text)
+        await dialog.get_by_role("button", name="Append").click()
+        await dialog.get_by_role("button", name="Retry").click()
+        await tab.get_by_text(f"Appended to {partition} at offset 0.").wait_for()
+    assert [each.high_watermark for each in await log.streams("routed")] == [1, 0, 1]
+
+
+async def test_routed_append_is_not_retried_once_the_node_may_have_forgotten_it(
+    url: str, log: AsyncClient, visit
+) -> None:
+    await log.create_stream("forgetful", {"dedupe.window.ms": 1}, partitions=2)
+    tab = await visit(f"{url}/#/streams/forgetful")
+    await tab.route("**/records", lambda route: route.abort(), times=1)
+    await tab.get_by_role("button", name="Append a record").click()
+    dialog = tab.get_by_role("dialog")
+    await dialog.get_by_role("textbox", name="Key").fill("k")
+    await dialog.get_by_role("button", name="Append").click()
+    await dialog.get_by_role("button", name="Retry").click()
+    await dialog.get_by_text("Too late for a retry").wait_for()
+    assert await log.read("forgetful") == []
+
+
+async def test_topic_is_whole_during_the_upgrade(tmp_path: Path, visit) -> None:
+    cluster = ProcessCluster(tmp_path, 3, PATIENT)
+    for name in "n2", "n3":
+        cluster.sites[name] = replace(cluster.sites[name], prefix=command_of(BY_VERSION["0.16.0"]))
+    try:
+        cluster.start()
+        await cluster.leader()
+        await asyncio.to_thread(wait_for_addresses, cluster)
+        async with AsyncClient(cluster.urls) as log:
+            await log.transfer_leadership("n2")
+            await fill(log, "orders")
+            await log.commit_offset("billing", "orders@0", 0)
+        page = f"{cluster.url('n1')}/#/streams/orders"
+        tab = await visit(f"{page}?show=indexes")
+        await tab.get_by_text("this tab covers one partition at a time").wait_for()
+        await tab.get_by_role("button", name="Append a record").click()
+        dialog = tab.get_by_role("dialog")
+        await dialog.get_by_role("textbox", name="Key").fill("k")
+        await dialog.locator("textarea").fill("new")
+        assert await dialog.get_by_role("button", name="Append").is_disabled()
+        await dialog.get_by_role("combobox").select_option("orders@0")
+        await dialog.get_by_text("will get this record: billing.").wait_for()
+        await dialog.get_by_role("button", name="Append").click()
+        await tab.get_by_text("Appended to orders@0 at offset 1.").wait_for()
+        for is_away in False, True:
+            if is_away:
+                cluster.kill("n1")
+            for address, values in {
+                "?by=key&q=k": ["new", "p2", "p1", "p0"],
+                "@0": ["new", "p0"],
+                "?by=time&q=-1h": ["p0", "p1", "p2", "new"],
+                "?by=query&contains=p&order=asc": ["p0", "p1", "p2"],
+            }.items():
+                await tab.goto(page + address)
+                await shows(tab, VALUES, values)
+            await tab.goto(f"{page}?show=groups")
+            await tab.get_by_role("row", name="billing orders@0").wait_for()
+    finally:
+        cluster.kill(*cluster.processes)
 
 
 async def test_requests_do_not_grow_with_partitions(url: str, log: AsyncClient, visit) -> None:
@@ -95,7 +256,7 @@ async def test_requests_do_not_grow_with_partitions(url: str, log: AsyncClient, 
     await shows(tab, VALUES, expected[:50])
     await tab.get_by_role("button", name="More").click()
     await shows(tab, VALUES, expected[:120])
-    await tab.goto(f"{url}/#/streams/wide?by=key&q=7&all=1")
+    await tab.goto(f"{url}/#/streams/wide?by=key&q=7")
     await shows(tab, VALUES, ["7"])
     await tab.get_by_role("button", name="Delete").click()
     await tab.get_by_text(f"with all {count:,} partitions").wait_for()
@@ -106,7 +267,7 @@ async def test_requests_do_not_grow_with_partitions(url: str, log: AsyncClient, 
 async def test_every_kind_of_group_is_named(url: str, log: AsyncClient, visit) -> None:
     await fill(log, "chat")
     for group, position in {
-        "first": "chat",
+        "first": "chat@0",
         "all": "@cha*",
         "last": "@chat@2",
         "no": "@x*",
@@ -150,7 +311,7 @@ async def test_every_kind_of_group_is_named(url: str, log: AsyncClient, visit) -
     await tab.locator(".verdict").get_by_role("link", name="first").first.click()
     await tab.get_by_text("does not read 2 partitions of chat: chat@1 and chat@2.").wait_for()
 
-    await fail_jobs(log, "luck", stream="chat", dead="failed")
+    await fail_jobs(log, "luck", stream="chat@0", dead="failed")
     await tab.goto(f"{url}/#/streams/failed")
     await tab.get_by_role("button", name="Resend").click()
     others = "3 other groups will get this record: first, joined (Kafka), and all (on cha*)."
@@ -206,7 +367,6 @@ async def test_append_survives_a_double_click_and_a_retry(
     dialog = tab.get_by_role("dialog")
     await dialog.get_by_text("This stream is immutable").wait_for()
     append = dialog.get_by_role("button", name="Append")
-    assert await append.is_disabled()
     await dialog.get_by_role("combobox").select_option(f"{topic}@1")
     await dialog.get_by_role("textbox", name="Key").fill("ü " if is_applied else "")
     headers = [("tag", "a=b"), ("tag", "")]

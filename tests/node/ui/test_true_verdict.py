@@ -116,7 +116,7 @@ async def call(url: str, body: object = None) -> tuple[int, str]:
     try:
         async with aiohttp.request(method, url, json=body, timeout=timeout) as response:
             return response.status, await response.text()
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return 0, ""
 
 
@@ -218,7 +218,7 @@ async def eventually(check: Callable[[], Any]) -> None:
     while True:
         try:
             await check()
-        except (AssertionError, json.JSONDecodeError):
+        except AssertionError, json.JSONDecodeError:
             if time.monotonic() > deadline:
                 raise
             await asyncio.sleep(0.5)

@@ -11,6 +11,7 @@ import pytest_asyncio
 
 from cute_logger.client import ClusterInfo, NodeInfo
 from cute_logger.common.health.model import Overload, SlotUsage
+from cute_logger.common.health.status import CertificateValidity
 from cute_logger.common.health.verdict import assess
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
@@ -87,15 +88,20 @@ async def test_verdict_shows_fault_tolerance_and_current_problems(say) -> None:
         "The cluster needs attention.",
         "disk_soon",
     ]
-    assert await say(3, {"disk_free_bytes": 2 << 20, "disk_is_short": True}, leader="n3") == [
+    short = {"disk_free_bytes": 2 << 20, "disk_is_short": True, "refuses_appends": True}
+    assert await say(3, short, leader="n3") == [
         "Low disk space: appends are refused; reads still work.",
         "appends_refused",
     ]
-    assert await say(3, leader=None) == ["No leader: appends wait; reads still work.", "no_leader"]
+    assert await say(3, leader=None) == [
+        "No leader: appends wait; only local reads work, and they may be stale.",
+        "no_leader",
+    ]
 
 
 async def test_verdict_includes_what_only_another_node_knows(say) -> None:
-    other = status(3, {"connected": False}, node="n2", certificate_expires_at=1000)
+    expiring = [CertificateValidity("tls_cert", True, 1000)]
+    other = status(3, {"connected": False}, node="n2", certificates=expiring)
     shown = await say.tab.evaluate(SAY, [status(3), [["n2", {"cluster": other}]]])
     assert shown[1:] == ["certificate"]
 
@@ -106,11 +112,6 @@ async def test_notes_include_another_nodes_load(say) -> None:
     notes = SAY.replace("findings", "notes")
     shown = await say.tab.evaluate(notes, [status(3), [["n2", {"cluster": other}]]])
     assert shown[1:] == ["overload", "polls_used", "connections_used"]
-
-
-async def test_older_node_is_not_called_healthy(say) -> None:
-    (title,) = await say.tab.evaluate(SAY, [{"node": "n1", "leader": "n1", "nodes": []}, []])
-    assert "older version" in title
 
 
 async def test_repeated_node_reports_are_one_event(say) -> None:

@@ -108,22 +108,18 @@ async def test_event_gives_its_reason_once(url: str, visit) -> None:
     assert text.count("refuses this node") == 1
 
 
-async def test_list_is_fetched_whole_only_from_an_old_node(url: str, visit) -> None:
+async def test_list_is_filtered_by_the_node(url: str, visit) -> None:
     tab = await signed_in(visit, f"{url}/#/tokens")
     requested: list[str] = []
     tab.on("request", lambda request: requested.append(request.url))
     await tab.goto(f"{url}/#/groups")
     await tab.get_by_text(f"Showing 100 of {GROUPS + 2}.").wait_for()
-    assert f"{url}/v1/groups" not in requested
-
-    async def refuse(route: Any) -> None:
-        await route.continue_(url=f"{url}/v1/groups?unknown=1")
-
-    await tab.route(re.compile(r"/v1/groups\?limit"), refuse)
     await tab.get_by_role("searchbox").fill("group-149")
     await tab.get_by_text("Showing 100").wait_for(state="detached")
     assert await tab.locator("tbody th").all_inner_texts() == ["group-149"]
-    assert f"{url}/v1/groups" in requested
+    await tab.get_by_role("searchbox").fill("g" * 1_001)  # more than a node accepts
+    await tab.get_by_text("No name matches.").wait_for()
+    assert f"{url}/v1/groups" not in requested
 
 
 async def test_long_list_indicates_more_items(url: str, visit) -> None:

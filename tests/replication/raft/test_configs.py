@@ -15,6 +15,7 @@ from cute_logger.replication.raft.members import (
     with_address_vacated,
     with_drained,
     with_member,
+    with_wait_for_voters,
     without_member,
 )
 from support.raft_steps import config_of
@@ -108,3 +109,22 @@ def test_joining_node_is_a_member_only_while_its_log_lists_it() -> None:
     members.add(2, THREE.without("n0"))
     assert not members.is_listed
     assert not members.is_drained
+
+
+def test_recovered_cluster_awaits_a_majority_of_its_intended_voters_once() -> None:
+    def promoted(config: Config, node: str) -> Config:
+        return config.put(Member(node, node, 1))
+
+    addresses = {f"n{number}": (f"n{number}", 1) for number in range(6)}
+    recovered = bootstrap_members(config_of(["n0"], learners=["n5"]), addresses, "n0", "its disk")
+    alone = with_wait_for_voters(recovered, is_wanted=True)
+    two_of_five = promoted(alone, "n1")
+    two_of_four = two_of_five.without("n4")
+    assert [each.awaits_voters for each in (alone, two_of_five, two_of_four)] == [True] * 3
+    assert not promoted(two_of_five, "n2").awaits_voters
+    assert not with_member(two_of_four, "n3", ("n3", 1), as_voter=False).awaits_voters
+
+    two_of_three = two_of_four.without("n3")
+    assert not two_of_three.awaits_voters
+    with_new_disk = two_of_three.put(Member("n1", "n1", 1, is_voter=False, becomes_voter=True))
+    assert not with_new_disk.awaits_voters

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from campaigns.explorer import rollbacks
 from campaigns.explorer.bugs import BUGS, planted
 from campaigns.explorer.checks.exemptions import Exemption
 from campaigns.explorer.checks.members import MemberChecks
@@ -21,6 +22,7 @@ from campaigns.explorer.environment import controlled_environment
 from campaigns.explorer.schedule import Outcome, format_schedule, parse_schedule, replay
 from campaigns.explorer.search import Search
 from campaigns.explorer.shrinking import shrink
+from cute_logger.replication.raft.commit_marks import CommitMarks
 from cute_logger.replication.raft.elections import ElectionTimeout
 from support.seeds import seeds
 
@@ -71,6 +73,101 @@ def test_calibration_bug_is_found(name: str) -> None:
         failure = first_failure(Search(seed=1), BUG_RUNS_MAX)
     assert failure is not None
     assert replay(failure.happened).violation is None, "it fails without the bug too"
+
+
+def test_rolled_back_disk_is_refused_and_rejoins(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = """
+        nodes=3 founders=3
+        A quiesce
+        A timer own
+        A quiesce
+        B take_snapshot
+        A propose
+        A quiesce
+        A timer own     # the commit index reaches the followers
+        A quiesce
+        B report
+        B quiesce
+        B crash
+        B roll_back
+        A settle
+    """
+    outcome = replay(parse_schedule(text))
+    assert outcome.violation is None
+    assert Event("B", "roll_back") in outcome.happened.events
+    monkeypatch.setattr(rollbacks, "is_known_to_all", lambda *_: True)
+    monkeypatch.setattr(CommitMarks, "refusal_of", lambda self, hello: None)
+    assert rule_broken_by(text) == "rolled-back disk is admitted"
+
+
+def test_node_without_a_cluster_is_no_witness_of_a_rollback() -> None:
+    """C hears B's mark before it has any entry. Its snapshot would then void that mark."""
+    text = """
+        nodes=3 founders=3 entry_bytes=64 has_subscribers=True lost_founders=C
+        B timer own
+        B quiesce
+        B timer all 1200
+        B timer all
+        C start
+        C quiesce
+        B checkpoint 0
+        B timer followers 0
+        A quiesce
+        C timer followers 0
+        A checkpoint 2
+        B take_snapshot
+        A timer own
+        B quiesce
+        B report
+        B quiesce
+        B crash 0 99
+        B roll_back
+        A disconnect B
+        C timer all
+        B start
+        A dial B
+        C quiesce
+    """
+    outcome = replay(parse_schedule(text))
+    assert outcome.violation is None
+    assert Event("B", "roll_back") not in outcome.happened.events
+
+
+def test_entry_is_not_marked_before_the_term_of_its_commit_is_durable() -> None:
+    text = """
+        nodes=3 founders=3
+        A quiesce
+        A timer own
+        A quiesce
+        A timer own
+        A quiesce
+        A propose
+        A fsync
+        B deliver A
+        B fsync
+        C deliver A
+        C fsync
+        A crash         # all have the entry, but it is not committed
+        A start
+        A quiesce
+        C timer own 2000
+        A deliver C     # PreVoteRequest
+        C deliver A
+        C fsync
+        A deliver C     # VoteRequest
+        A fsync
+        C deliver A
+        C fsync
+        A deliver C     # the no-op
+        A fsync
+        C deliver A     # Alive
+        C deliver A
+        C timer own
+    """
+    text += "B deliver C\n" * 5 + "B report"
+    assert rule_broken_by(text) is None
+    with planted(BUGS["mark-before-durable-term"]):
+        assert rule_broken_by(text) == "mark of a term that is not durable"
 
 
 def test_every_bug_still_fits_the_code() -> None:

@@ -120,7 +120,7 @@ class BothLogs:
         assert [getattr(model, name) for name in FIELDS] == [getattr(real, name) for name in FIELDS]
         assert model.lsn == real.lsn - self.first_lsn
         assert model.durable_lsn == real.durable_lsn - self.first_lsn
-        assert self.disk.term == real.durable_term
+        assert self.disk.term == real.durable_term == model.durable_term
         indexes = range(model.first_index - 1, model.last_index + 1)
         assert list(map(model.term_at, indexes)) == list(map(real.term_at, indexes))
         for log in (real, model):
@@ -271,12 +271,13 @@ async def test_hello_and_messages_arrive_in_order_and_only_over_a_connection(net
 
 async def test_restart_breaks_the_connection_and_announces_the_new_disk(network) -> None:
     a, _ = await start_both(network)
+    a.calls.clear()  # the first connection is announced again if it precedes the peer's `Hello`
     await network.stop("B")
     await network.until(lambda: ("disconnected", "B") in a.calls)
     await network.start(network.members("B", disk_id="new"))
     await network.until(lambda: ("hello", "B", "new") in a.calls)
     await network.until_connected()
-    assert a.calls.count(("connected", "B")) == a.calls.count(("disconnected", "B")) + 1
+    assert a.calls.count(("connected", "B")) == a.calls.count(("disconnected", "B")) >= 1
 
 
 async def test_reconnect_sends_a_new_hello(network) -> None:

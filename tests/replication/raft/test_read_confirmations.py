@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from cute_logger.replication.raft.members import Config, with_member
@@ -436,28 +435,3 @@ def test_confirmation_does_not_hide_that_a_follower_lost_entries(node: RaftNode)
     node.receive("n1", AppendReply(term, rejected, next_index=1, success=False))
     assert node.core.match_index("n1") == 0
     assert take_entries(node, "n1") == [1]
-
-
-# ---- builds without the new fields
-
-
-class OldAlive(msgspec.Struct, array_like=True, tag=16):
-    term: int
-
-
-class OldRequest(msgspec.Struct, array_like=True, tag=8):
-    request: int
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "decoded"),
-    [
-        (OldAlive(3), Alive(3, 9), Alive(3, 0)),
-        (OldRequest(7), ReadIndexRequest(7, 3), ReadIndexRequest(7, 0)),
-    ],
-)
-def test_new_fields_are_optional_in_both_directions(
-    old: msgspec.Struct, new: Message, decoded: Message
-) -> None:
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(new), type=type(old)) == old
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(old), type=Message) == decoded

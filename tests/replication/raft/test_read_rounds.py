@@ -71,7 +71,6 @@ def test_rejection_of_an_earlier_process_does_not_confirm_a_read(node: RaftNode)
 
 @pytest.mark.parametrize("ahead", [1, 900])
 def test_number_that_this_process_has_not_sent_confirms_no_read(node: RaftNode, ahead: int) -> None:
-    """A follower of 0.14.0 echoes the number of a rejected message of an earlier term."""
     restart_with(node, config_of(["n0", "n1", "n2"]))
     term = lead_until_idle(node)
     node.receive("n1", AppendReply(term, node.core.sent + ahead, next_index=1, success=False))

@@ -43,8 +43,8 @@ def _(patch: pytest.MonkeyPatch) -> None:
 def _(patch: pytest.MonkeyPatch) -> None:
     original = Stream.add
 
-    def add(self: Stream, batches: list[Batch], at: int, last_index: int) -> bool:
-        return original(self, batches, batches[-1].timestamp, last_index)
+    def add(self: Stream, batches: list[Batch], at: int, *others: Any) -> bool:
+        return original(self, batches, batches[-1].timestamp, *others)
 
     patch.setattr(Stream, "add", add)
 

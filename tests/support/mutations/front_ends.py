@@ -6,6 +6,7 @@ import inspect
 import pkgutil
 import re
 import textwrap
+from types import CodeType
 from typing import Any, NamedTuple
 
 
@@ -32,8 +33,9 @@ BUGS = {
     ),
     "a consumer's transaction leaves its commit for later": Bug(
         "client.consumer.consumer:Consumer.transact",
-        "[commit], idempotency_key=key, timeout=timeout)\n    self._done = self._committed =",
-        "[], idempotency_key=key, timeout=timeout)\n    self._done =",
+        "commits, idempotency_key=key, timeout=timeout)\n    self._done = done\n"
+        "    self._mark_committed(done)",
+        "[], idempotency_key=key, timeout=timeout)\n    self._done = done",
         "appender copier",
     ),
     "a tail goes on at the end when it changes nodes": Bug(
@@ -92,7 +94,7 @@ BUGS = {
         "appender producer",
     ),
     "the receipts of a vector are sent in reverse order": Bug(
-        "replication.engine.batcher:AppendGroup.on_applied",
+        "replication.engine.batcher:CommandGroup.on_applied",
         "len(self.commands)])",
         "len(self.commands)][::-1])",
         "appender producer",
@@ -108,7 +110,10 @@ BUGS = {
         "kill-leader",
     ),
     "jobs that a worker fetches ahead count as begun": Bug(
-        "client.work.worker:Worker._send", "is_ahead=is_ahead", "is_ahead=False", "producer worker"
+        "client.work.worker:Worker._send",
+        "is_ahead=self._is_prefetch(take)",
+        "is_ahead=False",
+        "producer worker",
     ),
     "a client that only follows learns no other node": Bug(
         "client.transport.subscriptions:Subscriptions.next_page",
@@ -135,7 +140,7 @@ BUGS = {
         "restore",
     ),
     "a Fetch's last fetched epoch is ignored": Bug(
-        "node.kafka.handlers.fetch:_FetchRead._read",
+        "node.kafka.handlers.fetch:_FetchRead._check_position",
         "last >= 0",
         "False",
         "producer epochs",
@@ -156,9 +161,16 @@ BUGS = {
         "cut-off-follower",
     ),
     "a new leader knows no members of Kafka's groups": Bug(
-        "replication.api.group_metadata:GroupMetadataStore.is_replicated.fget",
-        ">= levels.KAFKA_GROUPS",
-        "< 0",
+        "node.kafka.groups.coordinator:Coordinator.check_leading",
+        "stored = replica.group_metadata.all()",
+        "stored = {}",
+        "appender assignee",
+        "kill-leader transfer",
+    ),
+    "an evicted member of a Kafka group commits": Bug(
+        "node.kafka.groups.coordinator:Coordinator.committer",
+        "group = self.find(name)",
+        "return None",
         "appender member",
     ),
     "a partition is assigned before its owner has revoked it": Bug(
@@ -221,16 +233,21 @@ BUGS = {
 }
 
 
-def with_bug(name: str) -> Any:
-    """Inject the bug, and return the scenario; called in the simulator's process."""
-    bug = BUGS[name]
+def compile_bug(bug: Bug) -> tuple[Any, CodeType]:
+    """Return the product's function, and its code with the bug."""
     function = inspect.unwrap(pkgutil.resolve_name(f"cute_logger.{bug.function}"))
     source = textwrap.dedent(inspect.getsource(function))
     source = re.sub(r"^@(property|classmethod)\n", "", source)
     assert source.count(bug.right) == 1, f"{bug.function} has changed"
     made = dict(function.__globals__)
     exec(f"from __future__ import annotations\n{source.replace(bug.right, bug.wrong)}", made)
-    function.__code__ = made[function.__name__].__code__
+    return function, made[function.__name__].__code__
+
+
+def with_bug(name: str) -> Any:
+    """Inject the bug, and return the scenario; called in the simulator's process."""
+    function, code = compile_bug(BUGS[name])
+    function.__code__ = code
     return without_bug(name)
 
 

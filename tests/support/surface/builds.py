@@ -11,6 +11,7 @@ from pathlib import Path
 from cute_logger.testing.cluster import ProcessCluster, Site
 from tools.reference.modules import PUBLIC_MODULES
 
+from ..processes import prepare_to_grow
 from .http_facts import http_facts
 
 _OF_CODE = Path(__file__).with_name("code_facts.py")
@@ -31,7 +32,7 @@ def facts_of(folder: Path, prefix: tuple[str, ...] = ()) -> dict[str, str]:
     cluster.initial_members = ["n1"]
     cluster.start("n1")
     try:
-        asyncio.run(cluster.leader())
+        asyncio.run(prepare_to_grow(cluster))
         answers = dict(http_facts(cluster.url("n1"), f"127.0.0.1:{cluster.raft['n2']}"))
     finally:
         cluster.stop()

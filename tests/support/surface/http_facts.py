@@ -61,20 +61,20 @@ def http_facts(url: str, spare: str) -> Iterator[tuple[str, object]]:
 
 
 def _knows_connection_faults(url: str) -> bool:
-    """Return whether the node knows why each member is absent; True if its build never says.
+    """Return whether the node knows why each member is absent.
 
     Adding a member can finish before the first attempt to connect to it. So that request is listed
     twice, and its second response has the fault.
     """
     with _answer(url, "GET /v1/cluster") as response:
         nodes = json.load(response)["nodes"]
-    return all(node.get("connection_fault", True) for node in nodes if node["id"] != "n1")
+    return all(node["connection_fault"] for node in nodes if node["id"] != "n1")
 
 
 def _has_samples(url: str) -> bool:
-    """Return whether the node has taken its first sample; True if its build lacks the route."""
+    """Return whether the node has taken its first sample."""
     with _answer(url, "GET /v1/cluster/members/n1") as response:
-        return response.status != 200 or bool(json.load(response)["samples"])
+        return bool(json.load(response)["samples"])
 
 
 def _answer(url: str, line: str) -> HTTPResponse | HTTPError:

@@ -1,7 +1,7 @@
-"""The released surface in `tests/surface`, and how another build differs from it.
+"""The surface of the newest release, and how another build differs from it.
 
-`released.txt` has a line for each fact: the version that introduced it, its subject and its detail.
-`corrected.txt` has the lines that intentionally no longer hold, each with its reason after a `#`.
+`tests/surface/released.txt` has a line for each fact that the release's manual shows: its subject
+and its detail.
 """
 
 from __future__ import annotations
@@ -9,53 +9,31 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-_FOLDER: Final = Path(__file__).parents[2] / "surface"
-_RELEASED: Final = _FOLDER / "released.txt"
-_CORRECTED: Final = _FOLDER / "corrected.txt"
+from .manual import Manual
 
-
-class Fact(NamedTuple):
-    subject: str
-    detail: str
-    version: str
-
-    @property
-    def line(self) -> str:
-        return f"{self.version} {self.subject} → {self.detail}"
-
-    @property
-    def age(self) -> tuple[int, ...]:
-        """A sort key that puts older releases first."""
-        return tuple(int(number) for number in self.version.split("."))
+_RELEASED: Final = Path(__file__).parents[2] / "surface/released.txt"
 
 
-def released() -> list[Fact]:
-    """Return the facts of all releases."""
-    if not _RELEASED.exists():
-        return []
-    found = (line.partition(" ") for line in _RELEASED.read_text().splitlines())
-    return [Fact(*text.rsplit(" → ", 1), version) for version, _, text in found]
+def line_of(subject: str, detail: str) -> str:
+    return f"{subject} → {detail}"
 
 
-def corrected() -> set[str]:
-    """Return the lines of `released.txt` that no longer hold."""
-    return {line.partition("  # ")[0] for line in _CORRECTED.read_text().splitlines()}
+def released() -> dict[str, str]:
+    """Return the detail of each recorded subject."""
+    return dict(line.rsplit(" → ", 1) for line in _RELEASED.read_text().splitlines())
 
 
-def add_release(version: str, facts: Mapping[str, str]) -> None:
-    """Record the facts of this release that no earlier release has."""
-    known = released()
-    there = {(fact.subject, fact.detail) for fact in known}
-    new = [
-        Fact(subject, detail, version)
+def record(facts: Mapping[str, str], manual: Manual) -> None:
+    """Replace the recorded surface by those of a release's facts that its manual shows."""
+    shown = {
+        subject: detail
         for subject, detail in facts.items()
-        if (subject, detail) not in there
-        and not _is_refusal(detail)
-        and not _is_inherited(subject, facts)
-    ]
-    _RELEASED.write_text("".join(f"{fact.line}\n" for fact in sorted([*known, *new])))
+        if not _is_refusal(detail) and manual.shows(subject, detail)
+    }
+    subjects = sorted(subject for subject in shown if not _is_inherited(subject, shown))
+    _RELEASED.write_text("".join(f"{line_of(subject, shown[subject])}\n" for subject in subjects))
 
 
 def _is_refusal(detail: str) -> bool:
@@ -65,7 +43,7 @@ def _is_refusal(detail: str) -> bool:
 
 def _is_inherited(subject: str, facts: Mapping[str, str]) -> bool:
     """Return whether the class inherits this member from another listed class."""
-    member = re.match(r"((?:[a-z]+\.)+)([A-Z]\w*)([.( ].+)", subject)
+    member = re.match(r"((?:[a-z]+\.)+)([A-Z]\w*)([. ].+)", subject)
     if member is None:
         return False
     module, name, rest = member.groups()
@@ -75,28 +53,27 @@ def _is_inherited(subject: str, facts: Mapping[str, str]) -> bool:
     return any(facts.get(each) == facts[subject] for each in inherited)
 
 
-def breaks(facts: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield each line of `released.txt` that a build with these facts breaks, with the reason.
+def broken_facts(
+    recorded: Mapping[str, str], facts: Mapping[str, str]
+) -> Iterator[tuple[str, str]]:
+    """Yield the line of each recorded fact that a build with `facts` breaks, with the reason.
 
-    A required argument that earlier callers do not pass is yielded too.
+    A new required argument of a recorded call or command is yielded too.
     """
-    known = released()
-    for fact in known:
-        now = facts.get(fact.subject)
-        if now is None:
-            yield fact.line, "is gone"
-        elif not _holds(fact.detail, now):
-            yield fact.line, f"is now: {now}"
-    newest_first = sorted(known, key=lambda fact: fact.age, reverse=True)
-    since = {fact.subject: fact.version for fact in newest_first}
-    for subject, now in facts.items():
-        called_since = since.get(re.split(r"\(| --| argument ", subject)[0])
-        is_known = called_since is None or since.get(subject) == called_since
-        if now.endswith("needed") and not is_known and not _is_inherited(subject, facts):
-            yield f"{subject} → {now}", f"is needed, and callers of {called_since} do not know it"
+    for subject, detail in recorded.items():
+        if subject not in facts:
+            yield line_of(subject, detail), "is gone"
+        elif not _holds(detail, facts[subject]):
+            yield line_of(subject, detail), f"is now: {facts[subject]}"
+    for subject, detail in facts.items():
+        callee = re.split(r"\(| -| argument ", subject)[0]
+        if facts.get(callee) == "class":
+            callee += "()"
+        if detail.endswith("needed") and subject not in recorded and callee in recorded:
+            yield line_of(subject, detail), "is new, and required"
 
 
-def _holds(released: str, now: str) -> bool:
-    """Return whether `now` is compatible: it may only add a position or a default to `released`."""
-    (where, _, need), (where_now, _, need_now) = (each.partition(", ") for each in (released, now))
+def _holds(recorded: str, now: str) -> bool:
+    """Return whether `now` is compatible: it may only add a position or a default to `recorded`."""
+    (where, _, need), (where_now, _, need_now) = (each.partition(", ") for each in (recorded, now))
     return where in (where_now, "by name") and need in (need_now, "needed")

@@ -94,7 +94,8 @@ def stale_read(sim):
         receipt = pay_once(log, payment)
         with Client(sim.urls) as reader, suppress(CuteError):
             time.sleep(0.1)
-            records = reader.read("payments", after=None if HAS_BUG else receipt.index)
+            after = None if HAS_BUG else receipt.index
+            records = reader.read("payments", consistency="local", after=after)
             assert payment in [record.value for record in records], "stale read"
 
     run_payer(sim, pay)

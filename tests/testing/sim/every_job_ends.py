@@ -19,6 +19,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from cute_logger import AsyncClient, Client, Job, Record
+from cute_logger.client.partitions import stored_name
 from cute_logger.testing.sim.system.kernel import Process, kernel
 from cute_logger.testing.sim.system.process_state import send_signal
 
@@ -119,7 +120,7 @@ class Service:
 
     @property
     def streams(self) -> list[str]:
-        return ["jobs", *(f"jobs@{number}" for number in range(1, self.partitions))]
+        return [f"jobs@{number}" for number in range(self.partitions)]
 
 
 @dataclass(eq=False)
@@ -250,7 +251,7 @@ class Referee:
 
     def _queue(self, entry: Entry) -> Any:
         return self.sim._cluster.nodes[0].replica._engine.machine.groups.jobs.find(
-            "g", entry.stream
+            "g", stored_name(entry.stream)
         )
 
     def _has_ended(self, entry: Entry) -> bool:

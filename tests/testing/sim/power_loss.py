@@ -48,7 +48,7 @@ def simulate(sim: Sim) -> None:
                 sim._cluster.nodes[sim.urls.index(followed[-1])].kill(power=True)
             if record.offset == RECORDS - 1:
                 elections = max(1, term() - first_term)  # two if the votes were split
-                sim.note(f"{max(map(float.__sub__, seen[1:], seen))} {elections}")
+                sim.note(f"{max(map(float.__sub__, seen[1:], seen, strict=False))} {elections}")
                 return
 
     async def subscribe() -> None:

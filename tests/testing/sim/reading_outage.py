@@ -68,8 +68,9 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def names_of(program: Program) -> list[str]:
-    count = PARTITIONS if "partition" in program.case.way.options else 1
-    return [program.topic, *(f"{program.topic}@{number}" for number in range(1, count))]
+    if program.case.name not in ("consume all", "work all"):
+        return [program.topic]
+    return [f"{program.topic}@{number}" for number in range(PARTITIONS)]
 
 
 class Scenario:
@@ -104,7 +105,7 @@ class Scenario:
         await asyncio.sleep(SETTLING_S)
         try:
             await program.run()
-            assert program.seen == [(program.topic, 0)]
+            assert program.seen == [(names_of(program)[0], 0)]
         except CuteError as error:
             if not (error.retryable and self.outage == "the last node restarts"):
                 raise
@@ -176,7 +177,7 @@ class Scenario:
         await asyncio.sleep(RESUMING_S)
         for program in programs:
             last = names_of(program)[-1]
-            expected = [(program.topic, 0), (last, int(last == program.topic))]
+            expected = [(names_of(program)[0], 0), (last, int(last == program.topic))]
             assert sorted(program.seen) == expected, (program.case, program.seen)
 
     async def direct(self) -> None:

@@ -80,7 +80,7 @@ def test_signal_ends_the_workers_and_prints_the_count(
     assert process.returncode == (130 if number == signal.SIGINT else -signal.SIGTERM)
     assert re.search(r"interrupted after [1-9]\d* of 9,000 seeds, 0 failed", errors)
     assert "Traceback" not in errors
-    assert not list(folder.glob("cute-sim-*"))
+    assert not [*folder.glob("cute-sim-*"), *folder.glob("pymp-*")]
 
 
 async def test_fixture_fails_with_the_command_that_replays_the_seed(

@@ -62,6 +62,13 @@ def test_partitioned_node_does_not_report_tokens_or_worker_streams_as_unknown() 
     assert not any("SaslAuthenticationFailed" in line for o in outcomes for line in o.history)
 
 
+@pytest.mark.parametrize("name", front_ends.BUGS)
+def test_every_bug_still_fits_the_code(name: str) -> None:
+    """Most bugs run only in `make test-all`, so a change of their function must fail here."""
+    function, code = front_ends.compile_bug(front_ends.BUGS[name])
+    assert code != function.__code__
+
+
 @pytest.mark.parametrize("name", sampled(front_ends.BUGS, ["events resume at Last-Event-ID"]))
 @pytest.mark.timeout(1800)
 def test_simulator_notices_the_injected_bug(name: str, tmp_path: Path) -> None:

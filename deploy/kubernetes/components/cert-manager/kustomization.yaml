@@ -1,5 +1,5 @@
 # cert-manager issues and renews the nodes' certificates. It signs with the cluster's existing CA,
-# in the Secret cute-ca, so clients keep their ca.pem: see deploy/kubernetes.md.
+# in the Secret cute-ca, so clients keep their ca.pem: see deploy/kustomize.md.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -14,7 +14,7 @@ the parts descend; without a fifth item their offsets are consecutive.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -63,10 +63,7 @@ class LogGap(msgspec.Struct):
     that were deleted so long ago that it is not known whether they would match."""
 
 
-R = TypeVar("R", bound=TextLogRecord | PackedLogRecord)
-
-
-class LogPage(msgspec.Struct, Generic[R]):
+class LogPage[R: TextLogRecord | PackedLogRecord](msgspec.Struct):
     """A page of the global order."""
 
     records: Sequence[R]
@@ -103,7 +100,7 @@ class LogPage(msgspec.Struct, Generic[R]):
 
 def text_records(piece: Piece, *, is_down: bool = False) -> Iterator[TextLogRecord]:
     """Yield the records of `piece` for JSON, and remove each from it."""
-    origin = piece.stream.name, piece.stream.identity, piece.entry
+    origin = piece.name, piece.stream.identity, piece.entry
     if not is_down:
         piece.records.reverse()
     while piece.records:
@@ -114,7 +111,7 @@ def packed_records(piece: Piece, *, is_down: bool = False) -> Iterator[PackedLog
     stream, index = piece.stream, piece.entry
     for record in reversed(piece.records) if is_down else piece.records:
         fields = astuple(as_packed(record))
-        yield PackedLogRecord(*fields, stream=stream.name, id=stream.identity, index=index)
+        yield PackedLogRecord(*fields, stream=piece.name, id=stream.identity, index=index)
 
 
 def encode_log_page(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
@@ -122,10 +119,10 @@ def encode_log_page(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
     numbers: dict[int, int] = {}
     names: list[tuple[str, str]] = []
     parts: list[tuple[int, int, int, int, int, object]] = []
-    for stream, entry, batch_number, base, timestamp, records, body in pieces:
+    for stream, name, entry, batch_number, base, timestamp, records, body in pieces:
         number = numbers.setdefault(stream.id, len(numbers))
         if number == len(names):
-            names.append((stream.name, stream.identity))
+            names.append((name, stream.identity))
         rows: object
         if body is not None:
             rows = msgspec.Raw(body)
@@ -136,4 +133,4 @@ def encode_log_page(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
             ]
         parts.append((number, entry, batch_number, base, timestamp, rows))
     fields = msgspec.structs.asdict(page) | {"names": names, "parts": parts, "records": UNSET}
-    return msgspec.msgpack.encode({name: at for name, at in fields.items() if at is not UNSET})
+    return msgspec.msgpack.encode({field: at for field, at in fields.items() if at is not UNSET})

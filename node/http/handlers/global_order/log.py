@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from itertools import islice
+from math import inf
+from operator import itemgetter
 from typing import Any
 
 from aiohttp import web
@@ -27,16 +29,18 @@ from cute_logger.node.requests.reads.log_pages import (
     read_log_page,
     readable_streams,
     resolve_range,
+    with_end_time,
 )
-from cute_logger.node.requests.reads.log_query import LogQuery
+from cute_logger.node.requests.reads.log_query import LogQuery, parse_time_ms
 from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
 from cute_logger.replication.errors import NotReady
 from cute_logger.replication.runtime.steps import in_steps
 from cute_logger.replication.streams.global_order.order import appended_after
 
 from ...bodies import JSON, MSGPACK
-from ...request import Request, long_poll, wait_for_consistency
+from ...request import Request, long_poll, public_name, wait_for_consistency
 from ...responses import accepted_types, check_room, encoding_turn, send, send_records
+from ...time_ranges import check_time_range, is_checked
 from ..events import streaming_media_type
 from ..records import SLICE_RECORDS
 from .events import follow_log, with_last_event_id, with_resumed_time
@@ -57,7 +61,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     for name in sorted(query.patterns.names):  # patterns leave out what the token may not read
         request.caller.check("read", stream=name)
     if media_type is not None:
-        query = with_last_event_id(request, query)
+        query = with_last_event_id(request, query).for_subscription()
     shared = (
         None
         if query.cluster is UNSET
@@ -68,11 +72,16 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     if media_type is not None:
         query = await with_resumed_time(request, query)
     wanted = await resolve_range(context, request.caller, query)
+    query = with_end_time(query)
+    if query.order == "asc":
+        await _check_time_range(request, query)
     if media_type is not None:
         return await follow_log(request, query, wanted, media_type)
     as_bodies = _prefers_bodies(request)
     page = await _page_or_wait(request, query, wanted, as_bodies)
     try:
+        if query.order == "desc" and not page.has_more and page.count < query.limit:
+            await _check_time_range(request, query)
         described = _page_metadata(request, page, wanted)
         described.shared_index = UNSET if shared is None else shared
         if not query.after:
@@ -100,16 +109,27 @@ def requested_patterns(request: Request) -> list[str]:
     return parameters.get("streams", "*").replace(", ", ",").split(",", PATTERNS_MAX)
 
 
+async def _check_time_range(request: Request, query: LogQuery) -> None:
+    """Refuse a range that starts at a time and lacks trimmed records; a cursor gets gaps."""
+    since_ms = max(parse_time_ms("timestamp", query.timestamp or 0), int(query.from_time or 0))
+    if not query.after and is_checked(request, since_ms, query.on_gap):
+        selection = await readable_streams(request.context, request.caller, query)
+        await check_time_range(request, await appended_after(selection, 0), since_ms, query.on_gap)
+
+
 async def _trimmed_streams(request: Request, query: LogQuery, wanted: Range) -> dict[str, int]:
+    """Return the log start offsets by name, from the latest `trimmed_until` down."""
     selection = await readable_streams(request.context, request.caller, query)
-    by_request: dict[str, int] = {}
-    by_retention: dict[str, int] = {}
+    reads = request.context.live_replica().reads
+    found: list[tuple[float, str, int]] = []
     async for streams in in_steps(await appended_after(selection, 0), _STEP_STREAMS):
         for stream in streams:
             if stream.log_start_offset and stream.first_index <= wanted.until:
-                found = by_retention if stream.has_retention else by_request
-                found[stream.name] = stream.log_start_offset
-    return by_request | by_retention
+                until: float | None = reads.trimmed_until(stream)
+                if until is None:
+                    until = 0 if stream.has_retention else inf
+                found.append((-until, public_name(request, stream.name), stream.log_start_offset))
+    return {name: start for _, name, start in sorted(found, key=itemgetter(0))}
 
 
 def _emptied_streams(request: Request, query: LogQuery, wanted: Range) -> list[str]:

@@ -11,6 +11,7 @@
 - Time follows the majority's clocks, and no record is removed before its age (`ages.py`).
 - Every node knows when it has caught up with what was committed before it started.
 - A node gives up only removed records for a snapshot, and does not take them for damage.
+- No disk is taken for rolled back, unless a fault has done that to it (`world/node.py`).
 - No node meets a feature level or a command that its build does not support.
 - A node dies only of a fault injected into its disk, and then sends nothing more.
 
@@ -25,7 +26,6 @@ from typing import Any
 
 import xxhash
 
-from cute_logger.replication.levels import FIRST_LEVEL
 from cute_logger.replication.model.types import Receipt, TransactionReceipt
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.journal import RaftJournal
@@ -33,7 +33,10 @@ from cute_logger.replication.raft.members import Config
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.batch_cache import BatchCache
 from cute_logger.replication.state.commands import (
+    AbandonCluster,
     AppendBatch,
+    InitCluster,
+    RaiseLevel,
     Transact,
     TrimStream,
     decode_commands,
@@ -56,8 +59,8 @@ from .keyed_records import KeyedRecords
 from .lemmas import Lemmas
 from .order_model import OrderModel
 
-TAGS_AT_FIRST = 15
-"""The highest command tag of the first feature level."""
+_RAISING = (InitCluster, RaiseLevel, AbandonCluster)
+"""The only commands that may be proposed below the base feature level."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,10 +234,9 @@ class Checks:
     ) -> None:
         for sent, outcome in zip(decode_commands(command), results, strict=True):
             result = self.groups.kafka.split(sent, outcome)
-            tag = int(sent.__struct_config__.tag or 0)
-            if machine.feature_level == FIRST_LEVEL and tag > TAGS_AT_FIRST:
+            if not machine.has_base_level and not isinstance(sent, _RAISING):
                 self.violate("a command before its feature level", f"{sent!r} at {index}")
-            self.order.on_applied(sent, outcome)
+            self.order.on_applied(outcome)
             item = self.groups.on_applied(index, sent, result)
             if isinstance(item, AppendBatch):
                 self._record_body(item, result, machine)

@@ -116,7 +116,7 @@ class GroupModel:
         self._time_ms = 0
         self._stamped_ms: int | None = None
         self._log_ms: int | None = None
-        """The time of the newest `Tick` in ms; None at feature level 1, which has none."""
+        """The time of the newest `Tick` in ms; None before the first."""
         self._index = 0
 
     def continue_after(self, lost: GroupModel) -> None:
@@ -160,6 +160,7 @@ class GroupModel:
             self._log_ms = max(command.timestamp, self._log_ms or 0)
         elif isinstance(command, RaiseLevel):
             self._log_ms = command.timestamp if self._log_ms is None else self._log_ms
+            self.kafka.on_level_raised(command.level)
         elif isinstance(command, CreateStream | DeleteStream | AlterStream):
             if not isinstance(result, Refused):
                 self._apply_change(command, result)
@@ -191,6 +192,7 @@ class GroupModel:
             self._limits[command.name] = int(command.changes["max.message.bytes"])
         else:
             del self._ends[command.name]
+            self.kafka.on_deleted(command.name)
             self._limits.pop(command.name, None)
             for pair in [pair for pair in self._held if pair[1] == command.name]:
                 self._put(pair, None)

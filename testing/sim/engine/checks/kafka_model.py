@@ -18,6 +18,7 @@ from typing import Any
 from msgspec import structs
 
 from cute_logger.replication.errors import StaleMember
+from cute_logger.replication.levels import FIRST_LEVEL, PREPARED_TRANSACTIONS
 from cute_logger.replication.model.types import TransactionReceipt
 from cute_logger.replication.state.commands import (
     AppendBatch,
@@ -80,6 +81,18 @@ class KafkaModel:
         self._group_metadata: dict[str, tuple[int, set[str]]] = {}
         """Generation and members by group."""
         self._open: dict[tuple[int, int], ModelTransaction] = {}
+        self._level = FIRST_LEVEL
+
+    def on_level_raised(self, level: int) -> None:
+        self._level = max(self._level, level)
+
+    def on_deleted(self, stream: str) -> None:
+        """Drop the held writes to a deleted stream. Below level 10, its transactions are lost."""
+        if self._level < PREPARED_TRANSACTIONS:
+            return
+        for held in self._open.values():
+            held.appends = {at: each for at, each in held.appends.items() if each.stream != stream}
+            held.commits = [each for each in held.commits if each.stream != stream]
 
     def on_restored(self) -> None:
         self._group_metadata.clear()
@@ -150,4 +163,7 @@ class KafkaModel:
         if (len(held.appends), len(held.commits)) != (len(result.appends), len(result.commits)):
             self._violate("part of a transaction", f"{result} instead of {held}")
             return None
-        return Transact([*held.appends.values()], held.commits, None, b"", command.timestamp)
+        appends = [*held.appends.values()]
+        if self._level >= PREPARED_TRANSACTIONS:  # a limit that was lowered since does not apply
+            appends = [structs.replace(append, record_bytes_max=0) for append in appends]
+        return Transact(appends, held.commits, None, b"", command.timestamp)

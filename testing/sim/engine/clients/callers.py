@@ -43,7 +43,7 @@ from ..checks.history import History, Operation, Outcome
 from ..cluster import Cluster
 from ..world.node import SimNode
 from ..world.scheduler import Step
-from .kafka_bodies import kafka_body, supports_kafka
+from .kafka_bodies import kafka_body
 
 SHARED_STREAMS = ("a", "b", "c")
 OWN_STREAM = "d"
@@ -149,14 +149,12 @@ class Appender(Caller):
         """True if retries use varying codecs, as nodes of other settings or versions would."""
         self._producer: tuple[int, int] | None = None
         self._is_kafka = self._kind == "producer" and world.seed % 2 == 1
-        """True if this client sends Kafka batches and sequences; it waits for that feature level.
+        """True if this client sends Kafka batches and sequences.
         """
         self._sequences = dict.fromkeys(STREAMS, 0)
 
     def begin(self) -> None:
-        if self._is_kafka and not supports_kafka(self.world.leader()):
-            self.call_later(0.1, self.begin)
-        elif self._kind == "producer" and self._producer is None:
+        if self._kind == "producer" and self._producer is None:
             self.call(self._register_command, self._on_registered)
         else:
             self._send_next()

@@ -11,7 +11,6 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from cute_logger.replication.api.groups import transaction_digest
 from cute_logger.replication.errors import OutcomeUnknown, Refused
 from cute_logger.replication.model.types import CommitReceipt, LeaseGrant, TransactionReceipt
 from cute_logger.replication.state.commands import (
@@ -22,6 +21,7 @@ from cute_logger.replication.state.commands import (
     ReleaseLease,
     Transact,
 )
+from cute_logger.replication.state.transactions import transaction_digest
 from cute_logger.storage.batches.record import Record, encode_records
 
 from ..checks.history import History, Operation, Outcome

@@ -1,4 +1,4 @@
-"""A transactional Kafka producer at feature level 6, which replicates each write separately.
+"""A transactional Kafka producer that replicates each write separately.
 
 Each transaction also commits an offset, as a member of a group that occasionally rebalances. Some
 transactions have a write refused, time out, or abort. Most are large enough to use staging streams,
@@ -13,7 +13,6 @@ from functools import partial
 from random import Random
 from typing import Any, TypeAlias
 
-from cute_logger.replication import levels
 from cute_logger.replication.errors import TransactionEnded
 from cute_logger.replication.model.group_metadata import Committer, GroupMetadata, MemberRow
 from cute_logger.replication.model.types import TransactionReceipt
@@ -44,7 +43,7 @@ from .callers import (
     build_append,
     is_decided,
 )
-from .kafka_bodies import kafka_body, supports_kafka
+from .kafka_bodies import kafka_body
 from .keyed_appenders import KEY_LASTS_S, KEYS
 from .transactors import transactional_operation
 
@@ -76,13 +75,11 @@ class Copier(Caller):
         """The current transaction's appends: first those that `History` tracks, then the others."""
 
     def begin(self) -> None:
-        if supports_kafka(self.world.leader(), levels.KAFKA_TRANSACTIONS):
+        if not self.world.is_healing:
             self._send(
                 lambda now: RegisterProducer("copier", now, transaction_ms=TRANSACTION_MS),
                 self._on_registered,
             )
-        elif not self.world.is_healing:
-            self.call_later(0.1, self.begin)
 
     def _on_registered(self, holder: Any) -> None:
         self._holder, self._sequences = holder, Counter()
@@ -138,7 +135,7 @@ class Copier(Caller):
         rng, now = self.rng, self.world.scheduler.now
         values = [rng.randbytes(60) for _ in range(2)]
         keys = [b"key %d" % (int(now / KEY_LASTS_S) + rng.randrange(KEYS)) for _ in values]
-        body = kafka_body([*map(Record, values, keys, ({}, {}), (1, 1))])
+        body = kafka_body([*map(Record, values, keys, ({}, {}), (1, 1), strict=False)])
         stream = rng.choice((KEYED_STREAM, KEYED_STREAM, *PASSING_STREAMS))
         return Operation(-1, stream, values, body, now)
 

@@ -41,7 +41,7 @@ from ..cluster import Cluster
 from ..world.node import SimNode
 from ..world.process import Process
 from .callers import Caller, build_untracked_append
-from .kafka_bodies import kafka_body, supports_kafka
+from .kafka_bodies import kafka_body
 
 STREAM = "indexed"
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 1 << 10, "retention.records": 150}
@@ -105,7 +105,7 @@ class IndexUser(Caller):
     def _fill_command(self, node: SimNode) -> Command:
         records = [self._random_record() for _ in range(self.rng.choice((1, 3, 10)))]
         codec, body = CODEC_NONE, encode_records(records)
-        if self.rng.random() < 0.5 and supports_kafka(node):
+        if self.rng.random() < 0.5:
             codec, body = CODEC_KAFKA, kafka_body(records)
         return build_untracked_append(STREAM, body, 200, node, count=len(records), codec=codec)
 

@@ -17,7 +17,7 @@ from cute_logger.storage.batches.record import Record, encode_records
 from ..cluster import Cluster
 from ..world.node import SimNode
 from .callers import KEYED_STREAM, Caller
-from .kafka_bodies import kafka_body, supports_kafka
+from .kafka_bodies import kafka_body
 
 KEYS = 6
 """The number of keys in use at a time; the oldest is retired every `KEY_LASTS_S`."""
@@ -61,7 +61,7 @@ class KeyedAppender(Caller):
 
     def _build_command(self, records: list[Record], key: str, codec: int, node: SimNode) -> Command:
         body = encode_records(records)
-        if codec == CODEC_KAFKA and supports_kafka(node):
+        if codec == CODEC_KAFKA:
             packed = kafka_body(records)
         else:
             codec, packed = compress(CODEC_NONE if codec == CODEC_KAFKA else codec, body)

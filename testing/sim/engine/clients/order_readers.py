@@ -99,7 +99,6 @@ class OrderReader:
         until: int,
     ) -> None:
         checks = self._world.checks
-        found = [each for each in found if each.stream_id not in checks.order.moved]
         wanted, given = [*checks.order.between(self._patterns, after, until)], set(found)
         if found != [each for each in wanted if each in given]:
             checks.violate("out of order", f"{node.id}, ({after}, {until}]: {found} of {wanted}")
@@ -108,8 +107,6 @@ class OrderReader:
         for each in wanted:
             if each in given or each.entry <= told.get(each.stream_id, 0):
                 continue
-            if each.stream_id in checks.order.early and _is_removed(streams, each):
-                continue  # that may have been below level 6
             if not checks.keyed.knows(each.stream_id) or await _is_present(process, streams, each):
                 checks.violate("a record is skipped", f"{node.id}, ({after}, {until}]: {each}")
                 return
@@ -119,7 +116,7 @@ class OrderReader:
         streams = {each.id: each for each in process.recovered.machine.streams.values()}
         for gap in gaps:
             number = _number_of(gap)
-            if number in checks.order.early | checks.order.moved or checks.keyed.knows(number):
+            if checks.keyed.knows(number):
                 continue
             last = checks.order.between(self._patterns, max(after, gap.through - 1), gap.through)
             if not any(each.stream_id == number and _is_removed(streams, each) for each in last):

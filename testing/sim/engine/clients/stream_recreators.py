@@ -135,7 +135,7 @@ class StreamRecreator(Caller):
             self.world.checks.violate("another stream's records", f"{node.id}: {error}")
         except CorruptBatch as error:
             self.world.checks.violate("unreadable", f"{node.id}: {error!r}")
-        except (NoLeader, NotCaughtUp, NotReady, StreamReplaced, UnknownStream):
+        except NoLeader, NotCaughtUp, NotReady, StreamReplaced, UnknownStream:
             pass
         lives = {value.partition(b".")[0] for value in values}
         # One more value may be there already, whose receipt has not arrived.

@@ -1,7 +1,7 @@
 """A transactional Kafka producer: its transactions appear whole and once, or not at all.
 
-It does what the leader's front end does for such a client below feature level 6
-(`api/producers.py`): it logs the begin of a transaction, and its records at the end.
+It proposes the commands of feature level 5, which apply still meets in old logs and archives: the
+begin of a transaction, and its records at the end.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from functools import partial
 from random import Random
 from typing import Any, TypeAlias
 
-from cute_logger.replication.api.groups import transaction_digest
 from cute_logger.replication.errors import ProducerFenced, TransactionEnded
 from cute_logger.replication.model.types import TransactionReceipt
 from cute_logger.replication.state.commands import (
@@ -20,6 +19,7 @@ from cute_logger.replication.state.commands import (
     Transact,
 )
 from cute_logger.replication.state.transaction_state import TransactionState
+from cute_logger.replication.state.transactions import transaction_digest
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.record import Record
 
@@ -27,7 +27,7 @@ from ..checks.history import History, Operation, Outcome
 from ..cluster import Cluster
 from ..world.node import SimNode
 from .callers import AGAIN_SHARE, SHARED_STREAMS, Caller, build_append, is_decided
-from .kafka_bodies import kafka_body, supports_kafka
+from .kafka_bodies import kafka_body
 
 FENCED_SHARE = 0.1
 """The share of transactions in which another process takes over the producer's name."""
@@ -42,12 +42,8 @@ class Transactor(Caller):
         self._holder: Holder = (0, 0)
 
     def begin(self) -> None:
-        if self.world.is_healing:
-            return
-        if supports_kafka(self.world.leader()):
+        if not self.world.is_healing:
             self.call(_register_command, self._on_registered)
-        else:
-            self.call_later(0.1, self.begin)
 
     def _on_registered(self, outcome: Any) -> None:
         if isinstance(outcome, tuple):

@@ -2,7 +2,7 @@
 
 No other node has these byte for byte, so they cannot be repaired from a copy. The node must detect
 the damage, and either rewrite them from memory or rejoin with an empty disk. The very end of the
-log is spared: rot there is indistinguishable from a torn write.
+log is spared: `rollbacks.py` corrupts that.
 """
 
 from __future__ import annotations
@@ -51,6 +51,8 @@ class FolderRot:
         end = file.stable_size if path != files[-1][0] else _known_durable_bytes(node, path, file)
         if end:
             self._corrupt(node, path, file, end)
+            # Before an unfinished file, the newest one counts as sealed here, and may lose its end.
+            node.has_gone_back |= path == found[-1][0] != files[-1][0]
 
     def corrupt_checkpoint(self, node: SimNode) -> None:
         """Corrupt the node's checkpoint file; the node may be running."""

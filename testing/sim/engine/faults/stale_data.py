@@ -83,6 +83,7 @@ class StaleDataFaults:
         }
         node.kill(power=self._rng.random() < 0.5)
         restore[kind](node, memory.disk)
+        node.has_gone_back |= forgets
         self._world.trace.add(f"{node.id} has an {kind.replace('_', ' ')}")
         node.start_after(self._rng.uniform(0.1, 1.0))
 
@@ -128,7 +129,7 @@ class StaleDataFaults:
                     sector = now[start : start + SECTOR_BYTES]
                     before = was[start : start + len(sector)].ljust(len(sector), b"\0")
                     if sector != before:
-                        found.append((path, start, bytes(map(xor, sector, before))))
+                        found.append((path, start, bytes(map(xor, sector, before, strict=False))))
         if found:
             path, start, mask = self._rng.choice(found)
             struck = node.disk.find_file(path)

@@ -22,6 +22,8 @@ class Machine:
         self.disk_id = ""
         """The disk id stored in the node's data folder; empty until the node starts on this disk.
         """
+        self.has_gone_back = False
+        """True once a fault has taken the newest durable contents from one of its disks."""
         self.disk: SimDisk
         self._unmounted: SimDisk | None = None
         """The disk with the node's data, while an empty one is in its place."""

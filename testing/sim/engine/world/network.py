@@ -29,8 +29,8 @@ from cute_logger.replication.raft.messages import (
     encode_frame,
 )
 from cute_logger.replication.transport.admission import admission_refusal
-from cute_logger.replication.transport.links import SILENT_LINK_MS, Inbox
-from cute_logger.replication.transport.peers import DIAL_TIMEOUT_S, REDIAL_S, REFUSED_REDIAL_S
+from cute_logger.replication.transport.links import DIAL_TIMEOUT_S, SILENT_LINK_MS, Inbox
+from cute_logger.replication.transport.peers import REDIAL_S, REFUSED_REDIAL_S
 
 from .scheduler import Scheduler, Step, Trace
 
@@ -272,6 +272,7 @@ class Network:
             source.level,
             None,
             members.may_bootstrap,
+            opening=members.marks.opening,
         )
         self._send(connection, hello)
         source.enter(partial(source.inbox.on_connected, peer))
@@ -310,6 +311,8 @@ class Network:
             for (target, _), inbound in self._inbound.items():
                 if target == source.id:
                     self._scheduler.after(self._delay(), partial(self._break, inbound))
+        if is_heard and refusal.lost_mark is not None and source.inbox is not None:
+            source.enter(partial(source.inbox.on_mark_lost, peer, refusal.lost_mark))
         self._break(connection)
 
     def _send(self, connection: Connection, message: Message) -> None:
@@ -361,7 +364,9 @@ class Network:
         if isinstance(message, Hello):
             if message.members_index:
                 self.claimed.add((target.id, target.life))
-            if (refusal := admission_refusal(message, target.members)) is not None:
+            members = target.members
+            refusal = admission_refusal(message, members) or members.marks.refusal_of(message)
+            if refusal is not None:
                 connection.is_refused = True
                 refused = partial(self._deliver_refusal, connection, refusal)
                 self._scheduler.after(self._delay_on(connection), refused)

@@ -123,6 +123,8 @@ class SimNode(Machine):
             self._world.clock = previous
             self.disk.is_usable = False
         self.disk_id = self.process.recovered.folder.disk_id
+        if (rollback := self.process.recovered.folder.rollback) and not self.has_gone_back:
+            self._world.checks.violate("a sound disk is accused", f"{self.id}: {rollback}")
         for _, damage in self.process.recovered.stream_files.detected_damage:
             self._check_damage(damage)
         self._world.checks.on_started(self.id)
@@ -215,7 +217,7 @@ class SimNode(Machine):
         engine.read_barrier = watched_barrier  # type: ignore[method-assign]
 
     def _reopen(self, life: int) -> None:
-        """Restart from a snapshot that was fetched."""
+        """Recover anew, as after the fetch of a snapshot."""
         if self.process is not None and self.life == life:
             world = self._world
             world.trace.add(f"{self.id} opens a snapshot")

@@ -28,9 +28,11 @@ class Process:
         self.is_stopping = False
         self.reads = Reads()
         self.writes = Writes(limits, self.reads)
-        self.jobs = Jobs(self.writes, self.reads, Groups(self.writes, self.reads))
+        groups = Groups(self.writes, self.reads)
+        self.jobs = Jobs(self.writes, self.reads, groups)
         self.reads.attach(engine)
         self.writes.attach(engine)
+        groups.attach(engine)
         self.jobs.attach(engine)
 
     def close(self) -> None:

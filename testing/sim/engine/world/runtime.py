@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from cute_logger.replication.runtime.runtime import FinishedFuture, WorkerThread
 from cute_logger.storage.wal.flush import Flush
@@ -16,8 +16,6 @@ from cute_logger.storage.wal.flush import Flush
 from .clock import NodeClock
 from .disk import SimDisk, Stopped
 from .scheduler import Scheduler, Step
-
-T = TypeVar("T")
 
 TIMER_LATE_S = 0.001
 """The maximum delay with which a timer fires, in seconds."""
@@ -87,7 +85,7 @@ class SimRuntime:
         step = partial(self._host.enter, callback, self._life)
         self._scheduler.at(self._clock.virtual(when) + late_s, step)
 
-    def run(
+    def run[T](
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> None:
         waiting = self._threads[thread]
@@ -99,7 +97,7 @@ class SimRuntime:
         """Return a random answer: `seconds` is real time, and would break determinism."""
         return self._rng.random() < QUICK_SHARE
 
-    def run_quickly(
+    def run_quickly[T](
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
         """Run the job now, or later as `run` does; always later if a process crash is scheduled."""

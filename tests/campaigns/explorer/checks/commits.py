@@ -86,7 +86,7 @@ class CommitChecks(Checks):
 
     def _check_is_safe(self, index: int, membership: Membership) -> None:
         """Check that the entries up to `index` would survive a power loss of all nodes."""
-        disks = self.history.disks
+        disks = self._sound_disks()
         holders = {disk.id for disk in disks if disk.shares(self.history.committed, index)}
         if not membership.is_majority(holders):
             self.fail("entry is not on a majority", f"commits {index}, on {sorted(holders)}")
@@ -94,11 +94,15 @@ class CommitChecks(Checks):
             if disk.id not in holders and self._could_be_elected(disk):
                 self.fail("committed entry can be lost", f"commits {index}; {disk.id} could win")
 
+    def _sound_disks(self) -> list[Disk]:
+        """Return all disks but rolled-back copies, which `marks.py` checks that no node admits."""
+        return [disk for disk in self.history.disks if not disk.is_rolled_back]
+
     def _could_be_elected(self, candidate: Disk) -> bool:
         membership = candidate.membership
         if membership is None or candidate.id not in membership.voters.values():
             return False
-        granting = {disk.id for disk in self.history.disks if disk.end <= candidate.end}
+        granting = {disk.id for disk in self._sound_disks() if disk.end <= candidate.end}
         return membership.is_majority(granting)
 
     # ---- apply

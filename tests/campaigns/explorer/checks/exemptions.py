@@ -6,8 +6,6 @@ from enum import StrEnum
 
 
 class Exemption(StrEnum):
-    OLD_ECHO = "a follower of 0.14.0 echoes an old number that the leader has reached"
-    """The leader cannot recognize that reply, so its reads in this term are not checked."""
     OLD_MAJORITY = "an old majority that is not fenced serves its own log"
     """After a forced recovery, each cluster is checked against its own history."""
     RECOVERY_LOSES_ENTRIES = "a forced recovery loses the entries that its node lacks"
@@ -17,3 +15,5 @@ class Exemption(StrEnum):
     """That disk has the first member list, which the disks in the list have lost."""
     ONLY_FORMER_MEMBERS = "a node refuses the other members if its list has removed them all"
     """They were added again, but it cannot tell them from removed nodes with their keys."""
+    UNNOTICED_ROLLBACK = "a rolled-back disk that a node could not notice gets a new id anyway"
+    """That disk has received entries up to the mark, and restarted before it read a refusal."""

@@ -12,6 +12,7 @@ from ..disk import Change, HardState, Truncation
 from .commits import CommitChecks
 from .elections import ElectionChecks
 from .fences import FenceChecks
+from .marks import MarkChecks
 from .members import MemberChecks
 from .reads import ReadChecks
 from .records import Packet, Tenure, Violation
@@ -46,6 +47,7 @@ class Observer:
         self.reads = reads = ReadChecks(self)
         self.members = members = MemberChecks(self)
         self.fences = FenceChecks(self)
+        self.marks = MarkChecks(self)
         self._on_send = {
             wire.PreVoteRequest: [elections.on_pre_vote_request_sent],
             wire.PreVoteReply: [elections.on_pre_vote_reply_sent],
@@ -59,6 +61,7 @@ class Observer:
             wire.Alive: [reads.on_echo_sent],
             wire.ReadIndexRequest: [reads.on_request_sent],
             wire.ReadIndexReply: [reads.on_index_sent],
+            wire.Report: [self.marks.on_report_sent],
         }
         self._before_receive = {
             wire.PreVoteReply: [elections.before_pre_vote_reply],
@@ -128,6 +131,7 @@ class Observer:
         self.incoming = None
 
     def on_introduced(self, hello: wire.Hello) -> None:
+        self.marks.on_introduced(hello)
         previous = self.hellos.get(hello.node)
         self.hellos[hello.node] = hello
         if self.tenure is not None:

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from cute_logger.replication.raft.messages import (
     Alive,
     AppendEntries,
-    AppendReply,
     ReadIndexReply,
     ReadIndexRequest,
 )
@@ -19,9 +18,6 @@ from cute_logger.replication.raft.messages import (
 from .exemptions import Exemption
 from .part import Checks
 from .records import NEVER, Packet
-
-EXEMPT = 1 << 62
-"""In place of a moment, for a leader whose reads are not checked."""
 
 
 class ReadChecks(Checks):
@@ -69,13 +65,8 @@ class ReadChecks(Checks):
         tenure, message = self.observer.tenure, packet.message
         if tenure is None or message.term != tenure.term or not message.sequence:
             return
-        if message.sequence > self.core.sent:
-            return  # from 0.14.0, for an earlier process of this leader
         self._record_confirmation(packet)
         tenure.echoed[packet.disk_id] = max(tenure.echoed.get(packet.disk_id, 0), message.sequence)
-        if isinstance(message, AppendReply) and packet.proves == NEVER:
-            tenure.has_old_echo = True
-            self.observer.cluster.counts[Exemption.OLD_ECHO] += 1
 
     def after_echo(self, packet: Packet) -> None:
         """Check the numbers that the leader keeps of a follower, by which it confirms reads."""
@@ -105,8 +96,6 @@ class ReadChecks(Checks):
             self.fail("fence does not hold", f"gives the read index {index}")
         if index < tenure.noop_index:
             self.fail("read index precedes the no-op", f"gives {index}")
-        if tenure.has_old_echo:
-            return EXEMPT
         moments = {**tenure.confirmed, self.disk.id: self.observer.next_moment()}
         voters = self.wal.membership.voters.values()
         latest_first = sorted((moments.get(disk_id, NEVER) for disk_id in voters), reverse=True)
@@ -148,7 +137,7 @@ class ReadChecks(Checks):
             confirmed_since = incoming.proves if is_forwarded else self._confirmed_since(index)
             if confirmed_since < began_at:
                 self.fail("read is not confirmed", f"gets {index} from before the read began")
-            if index < committed and confirmed_since != EXEMPT:
+            if index < committed:
                 self.fail("stale read", f"gets {index}, but {committed} was committed before")
             self._count_read()
 

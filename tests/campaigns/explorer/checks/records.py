@@ -61,7 +61,6 @@ class Tenure:
     that time proves nothing."""
     changed_at: float = 0.0
     """The leader's time of its last member list, for check-quorum at its next heartbeat."""
-    has_old_echo: bool = False
 
 
 @dataclass(eq=False)

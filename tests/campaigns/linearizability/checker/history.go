@@ -43,6 +43,8 @@ type Arguments struct {
 	IfOffset    *int     `json:"if_offset,omitempty"`
 	StreamID    string   `json:"stream_id,omitempty"`
 	Offset      *int     `json:"offset,omitempty"`
+	Limit       int      `json:"limit,omitempty"`
+	Key         string   `json:"key,omitempty"`
 	SizeLimit   int      `json:"size_limit,omitempty"`
 	On          string   `json:"on,omitempty"`
 	Replace     bool     `json:"replace,omitempty"`
@@ -54,6 +56,7 @@ type Result struct {
 	LogStart      *int      `json:"log_start,omitempty"`
 	HighWatermark *int      `json:"high_watermark,omitempty"`
 	Keys          *[]string `json:"keys,omitempty"`
+	FoundAt       *int      `json:"found_at,omitempty"`
 	SizeLimit     *int      `json:"size_limit,omitempty"`
 	Committed     *int      `json:"committed,omitempty"`
 	IndexOn       *string   `json:"index_on,omitempty"`

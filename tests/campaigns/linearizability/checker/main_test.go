@@ -23,6 +23,16 @@ func alter(limit int) Call        { return call("alter_stream", Arguments{SizeLi
 func hasLimit(limit int) Call     { return call("stream", Arguments{}, Result{SizeLimit: &limit}) }
 func hasID(id string) Call        { return call("stream", Arguments{}, Result{StreamID: &id}) }
 
+func get(key string, offset int) Call {
+	return call("get", Arguments{Key: key}, Result{FoundAt: &offset})
+}
+
+func missing(key string) Call { return call("get", Arguments{Key: key}, Result{}).ends("unknown_key") }
+
+func readOne(offset int, keys ...string) Call {
+	return call("read", Arguments{Offset: &offset, Limit: 1}, Result{Keys: &keys})
+}
+
 func (c Call) ends(outcome string) Call {
 	c.Outcome = outcome
 	if outcome == unknown {
@@ -56,6 +66,18 @@ func verdictOf(calls []Call) Verdict {
 	}
 	verdict, _ := check(history, time.Minute)
 	return verdict
+}
+
+func TestSmallReads(t *testing.T) {
+	fresh := verdictOf([]Call{produce("a", "b"), readOne(0, "a"), trim, get("b", 1), missing("a")})
+	if fresh.Result != verdictOf(nil).Result {
+		t.Errorf("fresh reads: %s", fresh.Result)
+	}
+	for _, stale := range []Call{missing("a"), get("a", 1), readOne(0)} {
+		if verdictOf([]Call{produce("a"), stale}).Result == fresh.Result {
+			t.Errorf("accepted after an append: %s", &stale)
+		}
+	}
 }
 
 func TestAccepted(t *testing.T) {

@@ -47,7 +47,9 @@ func (s State) refusals(c *Call) []string {
 	case "trim", "commit_offset":
 		refuseIf(isReplaced, "unknown_stream")
 		refuseIf(!isReplaced && *a.Offset > s.HighWatermark, "beyond_high_watermark")
-	case "read_page":
+	case "get":
+		refuseIf(s.offsetOf(a.Key) == noOffset, "unknown_key")
+	case "read_page", "read":
 		refuseIf(a.Offset != nil && *a.Offset < s.LogStart, "offset_trimmed")
 		refuseIf(a.Offset != nil && *a.Offset > s.HighWatermark, "beyond_high_watermark")
 	case "delete_group":
@@ -93,7 +95,7 @@ func (s State) apply(c *Call) State {
 		s.IndexOn = a.On
 	case "drop_index":
 		s.IndexOn = ""
-	case "read_page", "stream", "committed_offset", "indexes":
+	case "read_page", "read", "get", "stream", "committed_offset", "indexes":
 	default:
 		panic("unknown operation " + c.Operation)
 	}
@@ -127,13 +129,18 @@ func (s State) agreesWith(c *Call) bool {
 		if c.Arguments.Offset != nil {
 			offset = *c.Arguments.Offset
 		}
-		if !slices.Equal(*r.Keys, s.keysFrom(offset)) {
+		keys := s.keysFrom(offset)
+		if limit := c.Arguments.Limit; limit > 0 {
+			keys = keys[:min(limit, len(keys))]
+		}
+		if !slices.Equal(*r.Keys, keys) {
 			return false
 		}
 	}
 	return agrees(r.StreamID, s.ID) &&
 		agrees(r.LogStart, s.LogStart) &&
 		agrees(r.HighWatermark, s.HighWatermark) &&
+		agrees(r.FoundAt, s.offsetOf(c.Arguments.Key)) &&
 		agrees(r.SizeLimit, s.SizeLimit) &&
 		agrees(r.Committed, s.Committed) &&
 		agrees(r.IndexOn, s.IndexOn)
@@ -141,6 +148,14 @@ func (s State) agreesWith(c *Call) bool {
 
 func (s State) keysFrom(offset int) []string {
 	return strings.Fields(s.Keys)[offset-s.LogStart:]
+}
+
+// offsetOf returns the offset of the retained record with this key, or noOffset. Keys are unique.
+func (s State) offsetOf(key string) int {
+	if position := slices.Index(s.keysFrom(s.LogStart), key); position >= 0 {
+		return s.LogStart + position
+	}
+	return noOffset
 }
 
 func agrees[T comparable](reported *T, actual T) bool {

@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 from confluent_kafka import Consumer
 
-from cute_logger.client import AsyncClient
-from cute_logger.commands.admin.trims import plan_trim_to_time
+from cute_logger.client import AsyncClient, LeaseLost
+from cute_logger.commands.admin.trims import OnState, plan_trim_to_time
 from cute_logger.commands.cli.stream_views import print_stream
 from cute_logger.common.moments import END_MS
 from support.command import cute_here
@@ -21,10 +21,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
-async def test_running_kafka_consumer_is_reported(node, protocol: str) -> None:
+async def test_running_kafka_consumer_prevents_a_move(node, protocol: str) -> None:
     url = node.config.http_url
     cute = partial(cute_here, "--server", url)
-    await node.until(lambda: node.replica.group_metadata.has_consumer_protocol)
     await cute("stream", "create", "orders", "--partitions", "2")
     await cute("stream", "create", "refunds")
     await cute("produce", "orders@1", "--value", "a")
@@ -39,8 +38,13 @@ async def test_running_kafka_consumer_is_reported(node, protocol: str) -> None:
         refused = await commit("orders", "earliest", "--all")
         assert (refused.code, "1 Kafka member" in refused.stderr) == (1, True)
         assert node.replica.groups.position_count("billing") == 0
-        warned = await commit("orders@1", "0")
-        assert (warned.code, "will overwrite" in warned.stderr) == (0, True)
+        refused = await commit("orders@1", "0")
+        assert (refused.code, "would overwrite" in refused.stderr) == (1, True)
+        async with AsyncClient([url]) as log:
+            with pytest.raises(LeaseLost, match="Kafka member"):
+                await log.commit_offset("billing", "orders@0", 0)
+        assert node.replica.groups.position_count("billing") == 0
+        await commit("refunds", "0")
         for words in (["refunds", "latest"], ["other", "latest", "--all"]):
             await cute("stream", "create", words[0])
             unrelated = await commit(*words)
@@ -48,6 +52,7 @@ async def test_running_kafka_consumer_is_reported(node, protocol: str) -> None:
     finally:
         await asyncio.to_thread(consumer.close)
     await node.until(lambda: not node.replica.groups.info("billing").members)
+    assert (await commit("orders@1", "0")).code == 0
     assert (await commit("earliest", "--all")).code == 0
 
 
@@ -81,7 +86,7 @@ def test_plan_includes_what_a_follower_has_not_applied(cute_cluster) -> None:
     async def planned_records() -> int:
         async with AsyncClient(cute_cluster.urls, read_from="followers") as stale:
             assert (await stale.stream("s")).high_watermark == 1
-            return (await plan_trim_to_time(stale, "s", END_MS)).records
+            return (await plan_trim_to_time(stale, "s", END_MS, OnState.PROTECT)).records
 
     writer = cute_cluster.client(read_from="leader")
     writer.produce("s", "a", create=True)
@@ -97,7 +102,7 @@ def test_group_removal_sees_what_a_follower_has_not_applied(cute_cluster, argume
     cute_cluster.hold_back()
     writer.commit_offset("new", "s", 0)
     follower = cute_cluster.url(cute_cluster.followers[0])
-    assert asyncio.run(http("GET", f"{follower}/v1/groups"))[1]["groups"] == []
+    assert asyncio.run(http("GET", f"{follower}/v1/groups?consistency=local"))[1]["groups"] == []
 
     done = asyncio.run(cute_here("group", "rm", *arguments.split(), "--server", follower))
     assert "group new loses its offset 0 in s, where it has up to 1 unread record" in done.stderr

@@ -17,21 +17,13 @@ from support.waiting import until
 OF_ANOTHER_GROUP = {"cute-stream": "mails", "cute-group": "other"}
 
 
-@pytest.mark.parametrize(
-    "refusal",
-    [
-        lambda field, detail, **facts: invalid(field, "reworded", **facts),
-        lambda field, detail, **facts: invalid(field, detail),
-    ],
-    ids=["only the reason", "only the wording, as from 0.9.0"],
-)
-async def test_hint_at_dead_letters_follows_the_reason_or_the_wording(
-    node: Any, monkeypatch: pytest.MonkeyPatch, refusal: object
+async def test_hint_at_dead_letters_follows_the_reason_and_not_the_wording(
+    node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = node.config.http_url
     async with AsyncClient([url]) as log:
         await fail_jobs(log, "job", stream="mails", dead="mails.dead")
-    monkeypatch.setattr(jobs, "invalid", refusal)
+    monkeypatch.setattr(jobs, "invalid", lambda field, _, **facts: invalid(field, "any", **facts))
     for command in ("resend", "dismiss"):
         done = await cute_here("group", command, "mails", "0", "--server", url)
         assert "such as mails.dead" in done.stderr
@@ -49,7 +41,7 @@ async def test_name_of_a_group_leads_to_its_dead_letters(node: Any, line: str) -
         async def are_counted() -> bool:
             return len((await count_open_letters(log)).streams) == 2
 
-        await log.resend("others", 0)
+        await log.resend("others", 0, all_groups=True)
         await log.produce("others", Record("", headers=OF_ANOTHER_GROUP))
         await until(are_counted)
     command, *words = line.split()

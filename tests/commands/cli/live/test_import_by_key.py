@@ -9,19 +9,15 @@ from typing import Any
 import pytest
 import xxhash
 
-from cute_logger.client import AsyncClient, Record, partitions
+from cute_logger.client import AsyncClient, Record
+from cute_logger.client.partitions import first_partition
 from cute_logger.client.transport.http import HttpPool, NoResponse
-from cute_logger.commands.cli.transfer.importing import BATCH_RECORDS
+from cute_logger.commands.cli.transfer.targets import BATCH_RECORDS
 from support.command import cute_here
 
 KEYS = [f"k{number}" for number in range(12)]
 NOON = 1_769_860_800_000
 NEWLINE = b"\n"
-
-
-@pytest.fixture(autouse=True)
-def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partitions, "_silenced_streams", set())
 
 
 def lines(**fields: str) -> bytes:
@@ -36,7 +32,7 @@ async def test_plain_export_gets_advice_for_the_shell(node: Any, caplog) -> None
         done = await cute_here("import", "topic", "--server", url, stdin=lines())
         assert (await log.stream("topic")).high_watermark == 26
     assert (done.code, done.stdout) == (0, b"26 records, 0 of them were in already\n")
-    assert ("only the first" in done.stderr, "--by-key" in done.stderr) == (True, True)
+    assert ("keys go to topic@0" in done.stderr, "--by-key" in done.stderr) == (True, True)
     assert ("empty stream" in done.stderr, "stay where they are" in done.stderr) == (True, True)
     assert "log.partition" not in done.stderr + caplog.text
 
@@ -44,7 +40,7 @@ async def test_plain_export_gets_advice_for_the_shell(node: Any, caplog) -> None
 @pytest.mark.parametrize("partitioner", ["murmur2", "crc32"])
 @pytest.mark.parametrize(
     ("fields", "keyless"),
-    [({}, "topic"), ({"stream": "old@4"}, "topic@1")],
+    [({}, "topic@0"), ({"stream": "old@4"}, "topic@1")],
     ids=["plain", "of another topic"],
 )
 async def test_each_key_goes_to_its_partition_once(node: Any, partitioner, fields, keyless) -> None:
@@ -85,11 +81,11 @@ async def test_target_with_a_record_is_refused(node: Any, partition: str) -> Non
     url = node.config.http_url
     async with AsyncClient(url) as log:
         await log.create_stream("topic", partitions=3)
-        await log.produce(partition, b"there")
+        await log.produce(first_partition(partition), b"there")
         done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=lines())
         records = await log.read_log("topic", consistency="linearizable")
     assert (done.code, done.stdout, len(records)) == (1, b"", 1)
-    for words in f"records in {partition}.", "cute produce --by-key", "recreate":
+    for words in f"records in {partition}.", "`cute produce`", "recreate":
         assert words in done.stderr
 
 
@@ -166,7 +162,9 @@ async def test_without_by_key_each_partition_digests_only_its_lines(node: Any) -
         await cute_here("import", "topic", "--server", url, stdin=jsonl(*records))
         for record in records:
             key = f"import-{xxhash.xxh3_128_hexdigest(jsonl(record) + NEWLINE)}"
-            assert (await log.idempotency_receipt(record["stream"], key)).count == 1
+            assert (
+                await log.idempotency_receipt(first_partition(record["stream"]), key)
+            ).count == 1
 
 
 async def test_export_that_would_bring_back_an_old_value_is_refused(node: Any) -> None:
@@ -175,9 +173,10 @@ async def test_export_that_would_bring_back_an_old_value_is_refused(node: Any) -
         await log.create_stream("old", partitions=2)
         await log.create_stream("new")
         await log.produce("old@1", b"on", key="a", timestamp=NOON)
-        await log.produce("old", Record(None, b"a", timestamp=NOON + 1))
+        await log.produce("old@0", Record(None, b"a", timestamp=NOON + 1))
         export = await cute_here("export", "old", "--server", url)
-        done = await cute_here("import", "new", "--by-key", "--server", url, stdin=export.stdout)
+        by_partition = NEWLINE.join(export.stdout.splitlines()[::-1])
+        done = await cute_here("import", "new", "--by-key", "--server", url, stdin=by_partition)
         assert b"on" not in [each.value for each in await log.read("new")]
     assert (done.code, done.stdout) == (1, b"")
     assert "docs/reference/topics.md#copying-to-another-number-of-partitions" in done.stderr

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gzip
 import json
-import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.record import known_ms
 from cute_logger.commands.cli.main import run
 from cute_logger.commands.cli.transfer.importing import ImportRun
 from support.command import cute, cute_here, start_cute
@@ -23,7 +23,7 @@ RECORDS: list[Record | bytes | str] = [
     Record(b"plain", timestamp=5),
     Record(b"\xff\x00\n", key=b"\xfe", headers={"kind": "strange ü"}, timestamp=7),
     Record(None, key=b"gone", timestamp=3),
-    Record(b'{"a": "\\n"}', key=b"", timestamp=2**53),
+    Record(b'{"a": "\\n"}', key=b"", timestamp=known_ms(2**53)),
 ]
 
 
@@ -166,25 +166,31 @@ async def test_a_stopped_nodes_records_are_exported_also_from_its_log(node: Node
 
 
 @pytest.mark.parametrize(
-    ("positions", "warning"),
+    ("positions", "reason"),
     [
-        ([(None, 2), (None, 1), (None, 0)], "offset 1 follows 2"),
-        ([("a", 5), ("a@1", 9), ("a", 6), ("a@1", 8), ("a", 4)], "offset 8 of a@1 follows 9"),
-        ([("a", 5), ("a@1", 0), ("b", 1), ("a", 5), ("a", None), ("a", 6)], None),
+        ([(None, "k", 2, 7), (None, "k", 1, 7)], "offset 1 after 2 for 'k'"),
+        ([(None, "k", 2, 7), (None, "l", 1, 8), (None, "k", 0, 9)], "offset 0 after 2 for 'k'"),
+        ([("a", "k", 5, 1), ("a@1", "l", 9, 3), ("a@1", "l", 8, 2)], "offset 8 after 9 for 'l'"),
+        ([(None, None, 2, 7), (None, None, 1, 6)], None),
+        ([(None, "k", 2, 7), (None, "l", 1, 6)], None),
+        ([(None, "k", 0, 1), (None, "k", 1, 2), (None, "k", 0, 3)], None),
+        ([("a", "k", 5, 1), ("b", "k", 1, 1), ("a", "k", None, 1), ("a", "k", 6, 1)], None),
     ],
 )
-async def test_import_warns_once_if_the_offsets_of_a_partition_descend(
-    node: Node, positions: list[tuple[str | None, int | None]], warning: str | None
-) -> None:
+async def test_import_stops_before_a_keys_older_record(node: Node, positions, reason) -> None:
+    fields = ("stream", "key", "offset", "timestamp", "value")
     lines = [
-        json.dumps({"stream": stream, "offset": offset, "value": str(number)})
-        for number, (stream, offset) in enumerate(positions)
+        json.dumps(dict(zip(fields, (*place, 1_769_860_800_000 + ms, str(number)), strict=True)))
+        for number, (*place, ms) in enumerate(positions)
     ]
     arguments = ("import", "copy", "--create", "--server", node.config.http_url)
     done = await cute_here(*arguments, stdin="\n".join(lines).encode())
-    assert done.code == 0
-    assert done.stdout.decode() == f"{len(lines)} records, 0 of them were in already\n"
-    assert re.findall(r"offsets descend: (.*?)\.", done.stderr) == ([warning] if warning else [])
+    if reason:
+        assert (done.code, reason in done.stderr) == (1, True), done.stderr
+        assert len((await node.read("copy"))["records"]) < len(lines)
+        done = await cute_here(*arguments, "--ignore-order", stdin="\n".join(lines).encode())
+    assert (done.code, "warning" in done.stderr) == (0, False)
+    assert len((await node.read("copy"))["records"]) == len(lines)
 
 
 async def test_import_describes_its_totals_at_a_terminal(

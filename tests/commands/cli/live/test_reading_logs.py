@@ -138,7 +138,6 @@ async def test_search_tells_a_misspelt_name_from_a_missing_value(shell: Shell) -
     )
     assert "write --by service" in (await shell.run("count logs --by servce")).stderr
     for command in ("read", "count"):
-        assert "4711 is not text" in (await shell.run(f"{command} logs trace_id=4711")).stderr
         assert (
             "--level err matches"
             in (await shell.run(f"{command} logs level=err service=none")).stderr
@@ -272,7 +271,7 @@ async def test_count_prints_json(shell: Shell) -> None:
     done = await shell.run("count logs --by trace_id --json")
     assert json.loads(done.stdout) == [{"count": 57}, {"value": "4bf9", "count": 3}]
     assert (await shell.run("count logs --by trace_id")).stdout == b"-\t57\n4bf9\t3\n"
-    await shell.log.produce("far", [line(0, 10**18)], create=True)
+    await shell.log.produce("far", Record("a copy", timestamp=10**18, offset=0), create=True)
     assert (await shell.run("count far --step 1s")).stdout == b"%dms\t1\n" % 10**18
 
 

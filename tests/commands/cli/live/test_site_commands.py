@@ -36,6 +36,7 @@ async def test_member_commands_refuse_when_two_clusters_respond(
 ) -> None:
     nodes = [await start_node(data=str(tmp_path / name)) for name in ("reinstalled", "real")]
     for node in nodes:
+        await node.prepare_to_grow()
         await node.create("s")
     urls, address = [node.config.http_url for node in nodes], f"127.0.0.1:{free_ports(1)[0]}"
     add = ("add", "n2", address, "--role", "learner")
@@ -54,6 +55,7 @@ async def test_member_commands_refuse_when_two_clusters_respond(
 async def test_failback_promotes_no_node_until_all_have_caught_up_and_can_be_repeated(
     node: Node, joining: Callable[..., Any], tmp_path: Path
 ) -> None:
+    await node.prepare_to_grow()
     await node.create("s")
     await node.append("s", "a")
     async with (
@@ -89,6 +91,7 @@ async def test_failback_promotes_no_node_until_all_have_caught_up_and_can_be_rep
 async def test_failback_that_times_out_names_the_runbook_whose_steps_then_work(
     node: Node, joining: Callable[..., Any], tmp_path: Path
 ) -> None:
+    await node.prepare_to_grow()
     await node.create("s")
     async with (
         joining(node.config, "n2", tmp_path) as n2,

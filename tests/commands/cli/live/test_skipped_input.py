@@ -94,7 +94,7 @@ async def test_import_stores_or_reports_every_column(node, run, text, headers, n
         ("value,Value\na,b\n", "both mean value"),
         ("value,headers\na,\nb,c\n", "line 3: headers: expected a JSON object"),
         ('value,headers,a\nv,"{""a"":""1""}",2\n', "has two values"),
-        ("Orders,\nkey,text\nk,v\n", "'Orders' is read as the header"),
+        ("Orders,\nkey,text\nk,v\n", "--header-line 1 or --header-line 2"),
         ("key,text\nk,v\n", "named value in the first row"),
         ("id,name\n7,pear\n", "cute produce"),
     ],
@@ -102,3 +102,81 @@ async def test_import_stores_or_reports_every_column(node, run, text, headers, n
 async def test_import_refuses_ambiguous_columns(node, run, text, reason):
     done = await run("import", "s", "--rows", stdin=text.encode())
     assert (done.code, reason in done.stderr, await values(node)) == (1, True, [])
+
+
+@pytest.mark.parametrize("command", ["produce", "import"])
+async def test_options_name_the_layout_of_rows(node, run, command):
+    text = b"Orders\nkey\tvalue\nk\ta,b\n"
+    for option in ("--separator=:", "--header-line=2"):
+        assert "needs --rows" in (await run(command, "s", option, stdin=text)).stderr
+    assert (
+        "one character" in (await run(command, "s", "--rows", "--separator=ab", stdin=text)).stderr
+    )
+    await run(command, "s", "--rows", r"--separator=\t", "--header-line=2", stdin=text)
+    await run(command, "s", "--rows", "--separator=:", stdin=b"key:value\nk:c;d\n")
+    rows = ['{"key": "k", "value": "a,b"}', '{"key": "k", "value": "c;d"}']
+    assert await values(node) == (rows if command == "produce" else ["a,b", "c;d"])
+
+
+@pytest.mark.parametrize(
+    "text", [b'{"value": "\xe9"}', b'{"value": "\xe9"},', b"key,value\nk,\xe9"]
+)
+async def test_import_names_the_option_for_another_encoding(node, run, text):
+    for options in ((), ("--rows",)):
+        done = await run("import", "s", *options, stdin=text)
+        advice = "--rows" if text.startswith(b"key") and not options else "--encoding"
+        assert (done.code, advice in done.stderr, await values(node)) == (1, True, [])
+
+
+async def test_key_in_another_encoding_names_the_option(node, run):
+    done = await run("produce", "s", "--key-field=k", stdin=b'{"k": "\xe9"}')
+    assert (done.code, "--encoding" in done.stderr, await values(node)) == (1, True, [])
+
+
+def table(**rows: str | None) -> bytes:
+    records = ({"key": key, "value": value, "headers": {"a": "b"}} for key, value in rows.items())
+    return "".join(json.dumps(each) + "\n" for each in records).encode()
+
+
+async def current(node) -> dict[str, str | None]:
+    records = (await node.read("prices"))["records"]
+    assert all(each["headers"] == {"a": "b"} for each in records)
+    return {each["key"]: each["value"] for each in records}
+
+
+@pytest.mark.parametrize(
+    ("second", "third", "changed"),
+    [
+        ({"a": "9", "b": "9", "c": "9"}, {"a": "1", "b": "2", "c": None}, 3),
+        ({"b": None}, {"a": "1", "b": "2", "c": None}, 1),
+        ({"a": "9"}, {"a": "1", "b": "2", "c": None, "d": "4"}, 1),
+    ],
+    ids=["replaced", "deleted", "only the beginning is repeated"],
+)
+async def test_repeated_import_fails_if_a_table_has_changed(node, run, second, third, changed):
+    await node.create("prices", **{"cleanup.policy": "compact"})
+    await run("import", "prices", stdin=table(a="1", b="2", c=None))
+    await run("import", "prices", stdin=table(**second))
+    for _ in range(2):
+        done = await run("import", "prices", stdin=table(**third))
+        assert (done.code, f"{changed} of the input's keys" in done.stderr) == (1, True)
+        end = (await node.read("prices"))["high_watermark"]
+        for options in (["--again"], ["--again"], []):
+            assert (await run("import", "prices", *options, stdin=table(**third))).code == 0
+            assert await current(node) == third
+            assert (await node.read("prices"))["high_watermark"] == end + changed
+        assert (await run("import", "prices", "--again", stdin=table(**second))).code == 0
+
+
+async def test_repeated_import_succeeds_if_its_keys_have_its_values(node, run):
+    await node.create("prices", **{"cleanup.policy": "compact"})
+    first = table(a="0") + table(a="1", b="2")
+    for text in (first, table(other="1", b="2"), first, table(a="9"), first + table(a="3")):
+        assert (await run("import", "prices", stdin=text)).code == 0
+    assert await current(node) == {"a": "3", "b": "2", "other": "1"}
+
+
+async def test_repeated_import_succeeds_if_the_stream_is_not_compacted(node, run):
+    for letters in "aba":
+        assert (await run("import", "s", stdin=lines(letters))).code == 0
+    assert await values(node) == [*"ab"]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client import AsyncClient
-from cute_logger.commands.cli.transfer import importing
+from cute_logger.commands.cli.transfer import importing, targets
 from support.waiting import DEADLINE_S, until
 
 from ....node.conftest import leading, node_config
@@ -21,14 +21,15 @@ LINES = [json.dumps({"key": "k", "value": f"{n:5000}"}).encode() for n in range(
 async def test_rerun_adds_nothing_to_a_compacted_stream(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow_runs: tuple[bool, bool]
 ) -> None:
-    monkeypatch.setattr(importing, "BATCH_BYTES", 90_000)
+    monkeypatch.setattr(targets, "BATCH_BYTES", 90_000)
 
     async def run_import(is_slow: bool) -> int:
-        monkeypatch.setattr(importing, "default_timeout_s", lambda _: 1e-9 if is_slow else 1e9)
+        monkeypatch.setattr(targets, "default_timeout_s", lambda _: 1e-9 if is_slow else 1e9)
         run = importing.ImportRun(log, "table", lambda count, size: None)
-        for line in LINES:
-            await run.add(line)
-        await run.send()
+        with run.report_on_failure():
+            for line in LINES:
+                await run.add(line)
+            await run.send()
         return run.duplicate_count
 
     async def is_compacted() -> bool:

@@ -85,27 +85,15 @@ def test_stream_that_is_recreated_during_the_prompt_stays(cute_cluster, monkeypa
     assert len(log.read("chat-1")) == 1
 
 
-def test_index_is_created_in_added_partitions(cute_cluster) -> None:
+@pytest.mark.parametrize(("line", "count"), [("create s user key --replace", 1), ("rm s user", 0)])
+def test_change_of_an_index_covers_added_partitions(cute_cluster, line: str, count: int) -> None:
     log = cute_cluster.client(read_from="leader")
     log.create_stream("s")
+    log.create_index("s", "user", "value:/user")
     cute_cluster.hold_back()
     partitions = log.alter_stream("s", partitions=2).partitions
-    log.produce("s@1", "new")
+    assert len(cute_cluster.client(read_from="followers").streams()) == 1
 
-    done = at_follower(cute_cluster, "index create s user value:/user --all-partitions")
+    done = at_follower(cute_cluster, f"index {line} --all-partitions")
     assert done.code == 0, done.stderr
-    assert [len(log.indexes(name)) for name in partitions] == [1, 1]
-
-
-def test_index_is_removed_from_new_partitions(cute_cluster) -> None:
-    log = cute_cluster.client(read_from="leader")
-    log.create_stream("s")
-    cute_cluster.hold_back()
-    log.delete_stream("s")
-    partitions = log.create_stream("s", partitions=2).partitions
-    for name in partitions:
-        log.create_index(name, "user", "value:/user")
-
-    done = at_follower(cute_cluster, "index rm s user --all-partitions")
-    assert done.code == 0, done.stderr
-    assert [log.indexes(name) for name in partitions] == [[], []]
+    assert [[each.on for each in log.indexes(name)] for name in partitions] == [["key"] * count] * 2

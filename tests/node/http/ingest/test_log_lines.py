@@ -234,8 +234,8 @@ TWO = ["café €", "b"]
 OBJECTS = [json.dumps({"msg": each}, ensure_ascii=False) for each in TWO]
 INDENTED = [json.dumps({"msg": each, "a": [1, {}]}, indent=2) for each in TWO]
 FORMS = [
-    *("\n".join(TWO).encode(name) for name in ("utf-8-sig", "utf-16", "utf-32", "cp1252")),
-    *("\r\n".join(OBJECTS).encode(name) for name in ("utf-16-le", "utf-16-be", "cp1252")),
+    *("\n".join(TWO).encode(name) for name in ("utf-8-sig", "utf-16", "utf-32")),
+    *("\r\n".join(OBJECTS).encode(name) for name in ("utf-16-le", "utf-16-be")),
     *(
         end.join([*texts, ""]).encode()
         for end in ("\r", "\r\r\n", "\n \n")
@@ -313,7 +313,7 @@ async def test_a_first_line_in_utf_16_does_not_garble_the_others(node) -> None:
 async def test_the_bytes_of_a_journald_message_are_read_like_a_line(node) -> None:
     sent = ["café".encode(), "café".encode("cp1252"), b"\x1b[31m" + b"a" * 30_000]
     response = await post(node, json_lines(*({"MESSAGE": [*each]} for each in sent)))
-    assert await messages(node) == ["café", "café", sent[2].decode()]
+    assert await messages(node) == ["café", r"caf\xe9", sent[2].decode()]
     assert [each.get("recoded") for each in await objects(node)] == [None, True, None]
     assert response["recoded"] == 1
 
@@ -332,8 +332,17 @@ async def test_a_name_that_occurs_twice_keeps_both_values(node) -> None:
 async def test_invalid_unicode_is_repaired_and_marked(node) -> None:
     body = b'caf\xe9\n\xc3\xa9 \xff\ncut \xf0\x9f\x98\n{"msg": "\\ud83d", "\\ude00": ["\\ude00"]}'
     assert counts(await post(node, body))["recoded"] == 3
-    assert await messages(node) == ["café", "é \ufffd", "cut \ufffd", "\ufffd"]
+    assert await messages(node) == [r"caf\xe9", r"é \xff", r"cut \xf0\x9f\x98", "\ufffd"]
     assert [each.get("recoded") for each in await objects(node)] == [True, True, True, None]
+
+
+@pytest.mark.parametrize("path", [PATH, f"{PATH}?parse=auto"])
+@pytest.mark.parametrize("kind", [JSON, f"{TEXT}; charset=windows-1252"])
+async def test_json_with_an_invalid_byte_keeps_its_fields(node, path, kind) -> None:
+    body = b'[{"level": "error", "msg": "C:\\\\x \x81"}, "\x81"]'
+    assert counts(await post(node, body, kind, path=path))["recoded"] == 2
+    assert await messages(node) == [r"C:\x \x81", r"\x81"]
+    assert (await objects(node))[0]["level"] == "ERROR"
 
 
 async def test_empty_bodies_succeed_and_create_nothing(node) -> None:

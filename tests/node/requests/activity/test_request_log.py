@@ -74,7 +74,6 @@ async def test_slow_requests_are_logged_at_a_limited_rate_but_waits_are_not(
 
 
 async def test_rebalances_are_logged_by_group_at_a_limited_rate(node, caplog):
-    await kafka.raise_level(node)
     await node.create("orders")
     async with kafka.kafka(node.config.http) as end:
         for name in ("first", "second"):

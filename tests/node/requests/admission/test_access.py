@@ -46,6 +46,9 @@ pytestmark = pytest.mark.slow
 
 ROOT = "the-root-token"
 
+RUN = {"stream": "restored", "run": "r"}
+OUTLINE = {"source": "b", "config": {}, "partitions": [{"start": 0, "end": 0}]}
+
 
 class Way(NamedTuple):
     """A sample request for a route, and the minimum role that it requires."""
@@ -83,6 +86,8 @@ WAYS = {
     "GET /v1/streams/{stream}/keys/{key}": Way("read", f"{S}/keys/k?as_of=1"),
     "GET /v1/streams/{stream}/search": Way("read", f"{S}/search?index=by-key&eq=k"),
     "GET /v1/streams/{stream}/counts": Way("read", f"{S}/counts?where=a=b&by=c"),
+    "GET /v1/streams/{stream}/partitioner": Way("read", f"{S}/partitioner"),
+    "POST /v1/streams/{stream}/partitioner": Way("write", f"{S}/partitioner"),
     "GET /v1/streams/{stream}/hints": Way("read", f"{S}/hints?where=a=b"),
     "POST /v1/streams/{stream}/search": Way("read", f"{S}/search", {"any": [[]]}),
     "GET /v1/streams/{stream}/indexes": Way("read", f"{S}/indexes"),
@@ -133,6 +138,14 @@ WAYS = {
     "GET /v1/backup/log": Way("admin", "/v1/backup/log?first=1"),
     "POST /v1/backup/archive": Way("admin", "/v1/backup/archive", {"url": "/b", "index": 1}),
     "DELETE /v1/backup/archive": Way("admin", "/v1/backup/archive"),
+    "PUT /v1/backup/restore": Way("admin", "/v1/backup/restore", RUN | {"outline": OUTLINE}),
+    "POST /v1/backup/restore/piece": Way(
+        "admin", "/v1/backup/restore/piece", RUN | {"sequence": 0, "piece": {}}
+    ),
+    "POST /v1/backup/restore/publication": Way(
+        "admin", "/v1/backup/restore/publication", RUN | {"source": "b", "pieces": 1}
+    ),
+    "DELETE /v1/backup/restore": Way("admin", "/v1/backup/restore", RUN),
     "GET /": Way(None, "/"),
     "GET /docs/runbooks.md": Way(None, "/docs/runbooks.md"),
     "HEAD /docs/runbooks.md": Way(None, "/docs/runbooks.md"),

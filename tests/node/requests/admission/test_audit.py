@@ -17,6 +17,10 @@ from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.node.http.origin import ORIGIN
 from cute_logger.node.requests.admission import audit
 from cute_logger.node.requests.admission.access import Access
+from cute_logger.replication import levels
+from cute_logger.replication.state.commands import RecordAction
+from cute_logger.replication.state.machine import StateMachine
+from support.audit import lose_separate_records
 
 from .test_access import WAYS
 
@@ -63,7 +67,12 @@ async def ask(node: Any, method: str, path: str, token: str = ROOT, **options: A
         return answer.status
 
 
-async def test_audit_record_exists_once_the_response_arrives(node: Any) -> None:
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_audit_record_exists_once_the_response_arrives(
+    node: Any, monkeypatch: pytest.MonkeyPatch, crashes: bool
+) -> None:
+    if crashes:
+        lose_separate_records(monkeypatch)
     guard(node)
     async with root(node) as log:
         await log.create_stream("orders")
@@ -94,6 +103,64 @@ async def test_audit_record_exists_once_the_response_arrives(node: Any) -> None:
     assert secret not in json.dumps(found)
 
 
+async def test_refused_or_repeated_action_is_not_recorded_as_done(
+    node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose_separate_records(monkeypatch)
+    guard(node)
+    records = {"records": [{"value": "a"}]}
+    for method, path, body, status in (
+        ("POST", "/v1/streams/orders/records?create=1", records, 200),
+        ("PUT", "/v1/streams/orders", None, 200),
+        ("POST", "/v1/streams/orders/trim", {"before": 2}, 416),
+        ("DELETE", "/v1/streams/orders/indexes/missing", None, 404),
+        ("DELETE", "/v1/streams/missing", None, 404),
+        ("DELETE", "/v1/tokens/missing", None, 404),
+    ):
+        assert await ask(node, method, path, json=body) == status, path
+    assert await told(node) == [("root", "POST /v1/streams/orders/records", "done")]
+
+
+async def test_action_with_several_commands_has_one_record(
+    node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose_separate_records(monkeypatch)
+    guard(node)
+    acts = [
+        ("PUT", "/v1/streams/orders", None),
+        ("PATCH", "/v1/streams/orders", {"partitions": 3, "config": {"retention.ms": "1h"}}),
+        ("PUT", "/v1/streams/orders/indexes/by-key", {"kind": "btree", "on": "key"}),
+        ("DELETE", "/v1/streams/orders/indexes/by-key", None),
+    ]
+    for method, path, body in acts:
+        assert await ask(node, method, path, json=body) < 300
+    assert await told(node) == [("root", f"{method} {path}", "done") for method, path, _ in acts]
+
+
+async def test_record_is_a_separate_entry_below_its_feature_level(
+    node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(levels, "RECORDED_ACTIONS", levels.NEWEST_LEVEL + 1)
+    monkeypatch.delitem(StateMachine._HANDLERS, RecordAction)
+    guard(node)
+    assert await ask(node, "PUT", "/v1/streams/orders") == 201
+    assert await told(node) == [("root", "PUT /v1/streams/orders", "done")]
+
+
+async def test_changes_of_members_are_audited_beforehand(cluster: Any) -> None:
+    for node in cluster:
+        guard(node)
+    leader, follower, _ = cluster
+    path = f"/v1/cluster/members/{follower.config.id}/drain"
+    for method in "PUT", "DELETE":
+        assert await ask(leader, method, path) == 200
+    assert await told(leader) == [
+        ("root", f"{method} {path}", outcome)
+        for method in ("PUT", "DELETE")
+        for outcome in ("begun", "done")
+    ]
+
+
 async def test_admin_operations_are_audited(node: Any) -> None:
     guard(node)
     async with root(node) as log:
@@ -114,6 +181,9 @@ async def test_admin_operations_are_audited(node: Any) -> None:
         "POST /v1/backup",  # is in the stream `_backups`; the copying was noted
         "POST /v1/backup/verification",  # likewise, in `_backups.verified`
         "POST /v1/backup/archive",  # likewise, in `_backups.archive`
+        "PUT /v1/backup/restore",  # changes nothing visible; the publication is recorded
+        "POST /v1/backup/restore/piece",  # likewise
+        "DELETE /v1/backup/restore",  # likewise
     ]
 
 

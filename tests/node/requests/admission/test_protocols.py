@@ -123,6 +123,8 @@ async def way(request, start_node, joining, tmp_path: Path, monkeypatch) -> Asyn
     (file := tmp_path / "root").touch(mode=0o600)
     file.write_text(ROOT)
     leader = await start_node(root_token_file=str(file))
+    if request.param == "relay":
+        await leader.prepare_to_grow()
     leader.http.headers["Authorization"] = f"Bearer {ROOT}"
     await leader.create("orders")
     with ExitStack() as stack:

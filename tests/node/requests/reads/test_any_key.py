@@ -14,14 +14,11 @@ from cute_logger.client import (
     AsyncClient,
     ConditionFailed,
     NoMatch,
-    Refused,
     TxAppend,
     Unchanged,
     UnknownKey,
 )
 from cute_logger.node.http import request
-from cute_logger.node.http.app import App
-from cute_logger.node.requests.problems import Problem
 
 RECORDS = "/v1/streams/orders/records"
 KEYS = {"long": b"k" * 9_000, "longer": b"k" * 900_000, "binary": b"\xff\x00", "percent": b"%FF"}
@@ -78,24 +75,6 @@ async def test_condition_accepts_an_arbitrary_key(log: AsyncClient, key: bytes) 
     if key.isascii():
         with pytest.raises(ConditionFailed):
             await log.produce("orders", "d", only_if=NoMatch("by-key", key.decode(), -1))
-
-
-@pytest.mark.parametrize("key", [KEYS["long"], KEYS["binary"]])
-async def test_client_finds_the_key_on_older_nodes(
-    log: AsyncClient, key: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    respond = App._respond
-
-    async def older(app: App, request: Any) -> Any:
-        if request.method == "QUERY":
-            raise Problem("method_not_allowed", "expected one of GET, POST; got QUERY")
-        return await respond(app, request)
-
-    monkeypatch.setattr(App, "_respond", older)
-    await check_reads(log, key)
-    if len(key) > 8_000:
-        with pytest.raises(Refused, match="version is too old"):
-            await log.search_page("orders", "by-key", eq=key)
 
 
 async def test_long_query_is_parsed_on_a_thread(

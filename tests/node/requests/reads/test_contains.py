@@ -14,12 +14,9 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from cute_logger.client import AsyncClient, Client, Record
-from cute_logger.node.http import request, routes
-from cute_logger.node.requests.problems import invalid
 from cute_logger.node.requests.reads import pages
 from cute_logger.replication.api import scan_slots
 from cute_logger.replication.api.reads import Reads
-from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import scan
 from support.command import cute_here, start_cute
 
@@ -46,7 +43,6 @@ def matching(ignore_case: bool = False) -> list[int]:
 
 @pytest.fixture
 async def log(node) -> AsyncIterator[AsyncClient]:
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as client:
         await client.create_stream("logs", {"compression.type": "zstd"})
         for first in range(0, COUNT, 8):
@@ -79,22 +75,6 @@ async def check_every_read(log: AsyncClient) -> None:
 async def test_every_read_filters_by_text(log) -> None:
     assert numbers(await log.read("logs", contains="Müller", key="Müller1")) == [5, 15, 25, 35]
     await check_every_read(log)
-
-
-async def test_client_filters_for_a_node_that_refuses_the_filter(log, monkeypatch) -> None:
-    """Nodes of 0.3.0 refuse unknown parameters and fields in this way."""
-    refused = []
-
-    async def read_query(asked: Any, wanted: type) -> Any:
-        query = await request.read_query(asked, wanted)
-        if "contains" in asked.parameters:
-            refused.append(asked.path)
-            raise invalid("contains", "unknown parameter")
-        return query
-
-    monkeypatch.setattr(routes, "read_query", read_query)
-    await check_every_read(log)
-    assert {*refused} == {RECORDS, "/v1/log", "/v1/streams/logs/search"}
 
 
 async def test_time_range_is_located_without_the_filter(log) -> None:

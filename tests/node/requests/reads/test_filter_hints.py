@@ -9,7 +9,6 @@ import pytest
 from cute_logger.client import AsyncClient, Record
 from cute_logger.common.filter_hints import filter_hints
 from cute_logger.common.where import parse_words
-from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute, cute_here
 
 LINE = b'{"level": "ERROR", "service": "shop", "host.name": "a", "req": {"method": "POST"}}'
@@ -47,7 +46,7 @@ LINE = b'{"level": "ERROR", "service": "shop", "host.name": "a", "req": {"method
         ("service=sh*", "--contains", False),
         ("service=~shop", "--contains", False),
         ("level=error", "--level error", False),
-        ("status=500", "--text", False),
+        ("status=500", None, False),
         ("status=>500", "write 'status>=500'", True),
         ("status=<500", "write 'status<=500'", True),
         ("level=ERROR ms>5", "arguments: level=ERROR 'ms>5'", True),
@@ -92,7 +91,6 @@ def test_hint_for_a_file_without_its_folder(typed: str, stored: bytes, count: in
 
 
 async def test_commands_and_the_route_give_the_same_hints(node) -> None:
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as log:
         await log.produce("text", Record("ERROR:root:no", headers={"level": "ERROR"}), create=True)
     query = {"level": "error", "where": "a!==b", "contains": "a|b"}
@@ -108,14 +106,11 @@ async def test_commands_and_the_route_give_the_same_hints(node) -> None:
 
 
 async def test_commands_explain_surprising_results(node) -> None:
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as log:
         for stream in ("s", "s", "s.positions"):
             await log.produce(stream, LINE, create=True)
         await log.trim("s", 1)
     for words, output, note in [
-        ("count s --contains none --contains shop", b"1\n", "only the last --contains"),
-        ("count s --by req --by service", b"shop\t1\n", "only the last --by"),
         ("count s --by req", b"-\t1\n", "a nested member"),
         ("count s --from -1h --to -3h", b"0\n", "--from is not before --to"),
         ("count s --contains 'a\": 1'", b"0\n", "no space after a colon"),

@@ -66,9 +66,10 @@ async def test_node_that_may_lack_the_end_of_a_range_refuses_the_read(node, log,
         raise NoLeader("no leader confirmed the read in time")
 
     monkeypatch.setattr(node.replica.reads, "barrier", cut_off)
-    await node.refused("GET", "/v1/log", "no_leader", params={"until": 10**6, "order": way})
+    query = {"order": way, "consistency": "local"}
+    await node.refused("GET", "/v1/log", "no_leader", params={"until": 10**6, **query})
     for until in (index, time.time_ns() // 10**6 + 60_000):
-        assert len((await page(node, until=until, order=way))["records"]) == 1
+        assert len((await page(node, until=until, **query))["records"]) == 1
 
 
 @pytest.mark.parametrize(

@@ -127,23 +127,21 @@ async def test_invalid_times_and_stored_batches_are_refused(node, log):
 
 
 @pytest.mark.parametrize("order", ["asc", "desc"])
-@pytest.mark.parametrize("bound", ["timestamp", "stop"])
-async def test_range_of_offsets_by_time_warns_once_of_disorder(log, caplog, order, bound):
+async def test_range_of_offsets_by_time_warns_once_of_disorder(log, caplog, order):
     ordered = [Record(b"", timestamp=at(second)) for second in sorted(SECONDS)]
     await log.produce("sorted", ordered, create=True)
     for stream in ("sorted", "rides", "rides"):
-        async for _ in log.read_iter(stream, order=order, **{bound: str(at(10))}):
+        async for _ in log.read_iter(stream, order=order, timestamp=str(at(10))):
             pass
     (warning,) = [each for each in caplog.messages if "out of order" in each]
     assert "in rides" in warning
     assert "from_time=" in warning
 
 
-async def test_range_by_time_warns_of_a_late_record_at_the_streams_end(log, caplog):
+async def test_range_by_time_has_a_late_record_at_the_streams_end(log):
     for second in (1, 5, 6, 7, 2):
         await log.produce("large", bytes(600_000), timestamp=at(second), create=True)
-    assert offsets(await log.read("large", until=str(at(3)))) == [0]
-    assert "out of order at offset 4" in caplog.text
+    assert offsets(await log.read("large", until=str(at(3)))) == [0, 4]
 
 
 async def test_cute_read_searches_to_the_end_and_explains_a_long_search(node, log, monkeypatch):

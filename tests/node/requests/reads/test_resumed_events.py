@@ -6,7 +6,6 @@ import re
 import time
 from functools import partial
 
-import msgspec
 import pytest
 
 from cute_logger.common.moments import parse_moment
@@ -84,20 +83,10 @@ async def test_reconnect_after_any_event(orders, monkeypatch, route, query, is_e
     headers = {}
     for count, event in enumerate(whole[:-1], 1):
         if event.id is not None:
-            assert re.fullmatch("[0-9]{1,18}", event.id), "released nodes refuse this id"
+            assert re.fullmatch("[0-9]{1,18}", event.id), "an id holds only a position"
             headers = {"Last-Event-ID": event.id}
         async with open_read(headers=headers) as events:
             assert texts(await through(events, "bye")) == texts(whole[count:])
-
-
-async def test_id_before_offset_0_is_withheld_while_a_member_would_misread_it(cluster) -> None:
-    node, peer = cluster[0], cluster[1].config.id
-    await node.create("orders")
-    hellos = node.replica._peers.hellos
-    for version, expected in ("0.4.0", None), ("0.5.0", None), ("0.6.0", "00"), ("0.10.0", "00"):
-        hellos[peer] = msgspec.structs.replace(hellos[peer], version=version)
-        async with follow(node, offset=-10) as events:
-            assert (await events.next()).id == expected
 
 
 @both_routes

@@ -14,7 +14,6 @@ import pytest
 
 from cute_logger.client import AsyncClient, NoMatch, Record
 from cute_logger.replication.api import scan_slots
-from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import scan
 from cute_logger.storage.batches.batch import Batch
 from support.background import until_settled
@@ -28,7 +27,6 @@ LOGS = "/v1/streams/logs"
 
 @pytest.fixture
 async def log(node) -> AsyncIterator[AsyncClient]:
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as client:
         lines = [{"level": "INFO", "id": f"t{n}.", "text": "x" * 300} for n in range(COUNT)]
         records = [Record(json.dumps(each), timestamp=BASE + n) for n, each in enumerate(lines)]
@@ -138,7 +136,6 @@ async def test_dense_index_charges_a_quota_only_for_its_hits(start_node, tmp_pat
     (root := tmp_path / "root").touch(mode=0o600)
     root.write_text(ROOT)
     node = await start_node(root_token_file=str(root))
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url, token=ROOT) as log:
         lines = [Record('{"a": 1}', "k"), Record("x" * 1000)] * 400
         await log.produce("logs", lines, create=True)

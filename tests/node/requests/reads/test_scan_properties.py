@@ -11,9 +11,9 @@ import pytest
 from msgspec import UNSET
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.client.internal import partial_results
 from cute_logger.common.where import field_names, source_named
 from cute_logger.node.requests.queries import ReadQuery
-from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.indexes.tree_content import TreeContent
 from cute_logger.replication.streams.search import parts, scan, search, tally
 from cute_logger.replication.streams.search.query import Query
@@ -136,7 +136,6 @@ def test_batch_predicate_agrees_with_the_plain_evaluator(seed: int) -> None:
 @pytest.mark.parametrize("seed", seeds(extent(1, 20)))
 async def test_consumers_agree_with_the_plain_evaluator(node, monkeypatch, seed, coverage) -> None:
     random = Random(f"{seed} {coverage}")
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as log:
         await log.create_stream("s", {"segment.bytes": "64KiB"})
         for _ in range(12):
@@ -156,6 +155,7 @@ async def test_consumers_agree_with_the_plain_evaluator(node, monkeypatch, seed,
         monkeypatch.setattr(  # as while the indexes are being built
             TreeContent, "view", lambda tree: (v := view(tree)) and v._replace(end=min(v.end, end))
         )
+        partial_results(log).skips_gaps = True  # the retained part of each range is compared
         for _ in range(extent(12, 40)):
             with monkeypatch.context() as patch:
                 for module, name, small in (
@@ -190,14 +190,15 @@ async def check_consumers(
         pages = log.query_pages("s", [], order=order, limit=size, **options)
         found = [(r.offset, r.value, r.headers) async for page in pages for r in page.records]
         assert found == [(r.offset, r.value, r.headers) for r in wanted[::step]], options
-        query, counted = parameters(options, order=order, by=by, step=1000, cursor=""), Counter()
+        query = parameters(options, order=order, by=by, step=1000, cursor="", on_gap="skip")
+        counted = Counter()
         while query["cursor"] is not None:
             page = await node.call("GET", "/v1/streams/s/counts", status=200, params=query)
             counted += {(e["time"], e.get("value", UNSET)): e["count"] for e in page["counts"]}
             query["cursor"] = page["cursor"]
         assert counted == counts, query
     query, accept = (
-        parameters(keyed, until=stored[-1].offset + 1),
+        parameters(keyed, until=stored[-1].offset + 1, on_gap="skip"),
         {"Accept": "application/x-ndjson"},
     )
     async with node.http.get(

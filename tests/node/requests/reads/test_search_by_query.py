@@ -20,7 +20,7 @@ from cute_logger.client import (
     TxAppend,
     UnknownIndex,
 )
-from cute_logger.replication.engine.engine import Engine
+from cute_logger.client.record import known_ms
 
 SEARCH = "/v1/streams/school/search"
 RECORDS = "/v1/streams/school/records"
@@ -139,20 +139,21 @@ async def test_time_range_applies_to_each_record(node, log: AsyncClient) -> None
 
 async def test_hits_outside_of_the_range_of_time_cost_no_pages(node, log: AsyncClient) -> None:
     await node.until(lambda: node.replica.indexes.info("school", "tag").state == "ready")
-    stamps = [2**63 - 1, 1_700_000_000_000, *[None] * 300]
+    stamps = [known_ms(2**63 - 1), 1_700_000_000_000, *[None] * 300]
     await log.produce("school", [event("Error", "a", timestamp=ms) for ms in stamps])
     pages = log.query_pages("school", {"tag": "a"}, to_time="-1h", order="desc", limit=1)
     assert offsets(await anext(pages)) == [1]
     assert offsets(await log.query("school", {"tag": "a"}, from_time="-1h", limit=1)) == [0]
 
 
-async def test_a_value_has_the_type_that_it_is_written_in(log: AsyncClient) -> None:
+async def test_text_is_exact_and_another_value_also_finds_its_text(log: AsyncClient) -> None:
     await log.create_index("school", "id", "value:/ids/*")
     await log.create_index("school", "key", "key")
     values = [4711, "4711", '"4711"', None, "null", True, 2.5]
     await log.produce("school", [json.dumps({"ids": [value]}) for value in values])
+    twins = {0: [0, 1], 3: [3, 4]}
     for offset, value in enumerate(values):
-        assert offsets(await log.query("school", {"id": value})) == [offset]
+        assert offsets(await log.query("school", {"id": value})) == twins.get(offset, [offset])
         with pytest.raises(ConditionFailed) as caught:
             await log.produce("school", "", only_if=NoMatch.any({"id": [value]}))
         assert caught.value.actual == offset
@@ -231,24 +232,6 @@ async def test_a_malformed_query_is_not_sent(items: tuple[Any, ...], error: type
             await log.query("school", *items)
         with pytest.raises(error):
             await log.produce("school", "", only_if=NoMatch.any(*items))
-
-
-async def test_queries_and_arrays_wait_for_their_feature_level(start_node, monkeypatch) -> None:
-    monkeypatch.setattr(Engine, "_common_level", lambda self: 5)
-    node = await start_node()
-    await node.create("school")
-    index = "/v1/streams/school/indexes/tag"
-    await node.call("PUT", index, status=201, json={"kind": "btree", "on": "header:tags"})
-    append = {"records": [{"value": ""}]}
-    for method, path, sent in [
-        ("POST", SEARCH, {"any": [[TAG]]}),
-        ("POST", RECORDS, append | {"if": {"no_match": {"any": [[TAG]], "after": -1}}}),
-        ("PUT", f"{index}s", {"kind": "btree", "on": "value:/tags/*"}),
-        ("PUT", f"{index}s", {"kind": "bloom", "on": "header:tags[]"}),
-    ]:
-        assert "older build" in (await node.refused(method, path, "not_ready", json=sent))["detail"]
-    as_before = append | {"if": {"no_match": TAG | {"after": -1}}}
-    await node.call("POST", RECORDS, status=200, json=as_before)
 
 
 @pytest.mark.parametrize(

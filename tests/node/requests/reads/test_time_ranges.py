@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Gap, OffsetTrimmed, Record
+from cute_logger.client.internal import partial_results
+from cute_logger.client.record import known_ms
 from cute_logger.replication.api import reads
 from cute_logger.replication.api.batch_reads import BatchReads
 from cute_logger.replication.streams.indexes import time_content
@@ -66,18 +68,19 @@ def ways(log: AsyncClient, size: int = 500) -> dict[str, Callable[..., Awaitable
     """Return every way to read a time range of the stream `s`."""
 
     async def read(**options: Any) -> list[Record]:
-        return [each async for each in log.read_iter("s", page_records=size, **options)]
+        return [each async for each in log.read_iter("s@0", page_records=size, **options)]
 
-    async def search(items: Any = (), **options: Any) -> list[Record]:
-        pages = log.query_pages("s", items or [], limit=size, **options)
+    async def search(items: Any = (), name: str = "s@0", **options: Any) -> list[Record]:
+        pages = log.query_pages(name, items or [], limit=size, **options)
         return [each async for page in pages for each in page.records]
 
     async def of_topic(**options: Any) -> list[Record]:
-        return [each for each in await search(partition="all", **options) if each.stream == "s"]
+        found = await search(name="s", partition="all", **options)
+        return [each for each in found if each.stream in ("s", "s@0")]
 
     async def pattern(**options: Any) -> list[Record]:
         found = await log.read_log("s*", page_records=size, on_gap="skip", **options)
-        return [each for each in found if each.stream == "s"]
+        return [each for each in found if each.stream in ("s", "s@0")]
 
     return {
         "read": read,
@@ -210,7 +213,8 @@ async def test_pattern_reader_learns_of_records_removed_in_its_range(log, order,
 
 
 def some_stamps(random: Random, now: int) -> list[int | None]:
-    odd = [None, BASE + 10 * YEAR, BASE - 20 * YEAR, 2**63 - 1, now - random.randrange(2_000)]
+    last = known_ms(2**63 - 1)
+    odd = [None, BASE + 10 * YEAR, BASE - 20 * YEAR, last, now - random.randrange(2_000)]
     share = random.choice([0, 0, 0, 0.05, 1])
     count = random.choice([1, 10, 60])
     return [random.choice(odd) if random.random() < share else now + n for n in range(count)]
@@ -230,6 +234,7 @@ async def test_ranges_agree_with_a_filter_of_all_records(start_node, monkeypatch
         config |= {"cleanup.policy": "compact,delete", "min.cleanable.dirty.ratio": "0.1"}
     now, matched = BASE, 0
     async with AsyncClient(node.config.http_url) as log:
+        partial_results(log).skips_gaps = True  # the retained part of each range is compared
         await log.create_stream("s", config, partitions=2)
         await log.create_index("s", "app", "header:app")
         for _ in range(8):
@@ -238,9 +243,9 @@ async def test_ranges_agree_with_a_filter_of_all_records(start_node, monkeypatch
             for _ in range(15):
                 stamps = some_stamps(random, now := now + 60)
                 records = [line(each, f"k{random.randrange(900)}") for each in stamps]
-                await log.produce(random.choice(["s", "s", "s", "s@1"]), records)
+                await log.produce(random.choice(["s@0", "s@0", "s@0", "s@1"]), records)
             if random.random() < 0.3:
-                await log.trim("s", (await log.stream("s")).high_watermark // 4)
+                await log.trim("s@0", (await log.stream("s")).high_watermark // 4)
             if random.random() < 0.3:
                 await node.restart()
             for name, way in ways(log, random.choice([20, 500])).items():

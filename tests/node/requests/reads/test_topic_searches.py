@@ -9,13 +9,11 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, ConditionFailed, InvalidRequest, Record, UnknownKey
-from cute_logger.client.partitions import _silenced_streams
-from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import by_value
 from support.command import cute_here
 
 BASE = 1_769_000_000_000
-NAMES = ["logs", "logs@1", "logs@2"]
+NAMES = ["logs@0", "logs@1", "logs@2"]
 SEARCH = "/v1/streams/logs/search"
 ERRORS = [*range(0, 30, 2)]
 """The numbers of the matching records, by time. Record N is in partition N modulo 3."""
@@ -29,33 +27,30 @@ def numbers(records: Any) -> list[int]:
 
 @pytest.fixture
 async def log(node) -> AsyncIterator[AsyncClient]:
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as client:
         await client.create_stream("logs", partitions=3)
         for first, name in enumerate(NAMES):
             values = [{"n": n, "level": ("error", "info")[n % 2]} for n in range(first, 30, 3)]
             records = [Record.with_json(each, "k", timestamp=BASE + each["n"]) for each in values]
             await client.produce(name, records)
-        await client.create_index("logs", "level", "value:/level")
+        await client.create_index("logs@0", "level", "value:/level")
         await client.create_index("logs@1", "level", "value:/n")  # the same name, another field
         await client.create_index("logs@2", "other-name", "value:/level")
-        _silenced_streams.clear()
         yield client
 
 
-async def test_search_covers_all_partitions_only_on_request(node, log, caplog) -> None:
-    caplog.clear()
+async def test_search_covers_all_partitions(node, log) -> None:
     for terms in ({"eq": "error"}, {"prefix": "e"}, {"lt": "f"}):
-        found = log.search("logs", "level", partition="all", limit=2, **terms)
-        assert numbers([each async for each in found]) == BY_PARTITION
+        for partition in None, "all":
+            found = log.search("logs", "level", partition=partition, limit=2, **terms)
+            assert numbers([each async for each in found]) == BY_PARTITION
     pages = log.query_pages("logs", {"level": "error"}, partition="all", limit=2)
     assert numbers([each async for page in pages for each in page.records]) == BY_PARTITION
     pages = [await log.search_page("logs", "level", eq="error", partition=n) for n in (1, 2)]
     assert [numbers(page.records) for page in pages] == [BY_PARTITION[5:10], BY_PARTITION[10:]]
     assert pages[0].coverage == 0
-    assert "uses only the first" not in caplog.text
     page = await node.call("GET", f"{SEARCH}?index=level&eq=error", status=200)
-    assert (len(page["records"]), page["cursor"], page["partitions"]) == (5, None, NAMES)
+    assert (len(page["records"]), page["cursor"], page["partitions"]) == (5, "1.", NAMES)
 
 
 async def test_query_merges_partitions_by_time(log) -> None:
@@ -79,7 +74,7 @@ async def test_request_skips_a_bounded_number_of_empty_partitions(node, log) -> 
     assert found == [("wide@7", 0), ("wide@10", 1), ("wide@11", 0)]
 
 
-async def test_get_returns_the_latest_record_of_all_partitions(log) -> None:
+async def test_get_returns_the_last_commit_of_all_partitions(log) -> None:
     assert numbers([await log.get("logs", "k", partition="all")]) == [29]
     await log.produce("logs@1", [Record(None, "k", timestamp=BASE + 30)])
     for key, reason in (("k", "the key was deleted"), ("none", "no record has this key")):
@@ -94,11 +89,11 @@ async def test_invalid_partitions_and_offsets_are_refused(node, log) -> None:
         (f"{search}every", "partition"),
         (f"{search}all&cursor=3.", "cursor"),
         (f"{search}all&cursor=abc", "cursor"),
-        ("/v1/streams/logs/keys/k?partition=all&as_of=1", "as_of"),
+        ("/v1/streams/logs@1/keys/k?partition=all&as_of=1", "as_of"),
     ):
         assert (await node.refused("GET", path, "invalid_request"))["field"] == field
     body = {"any": [[]], "after": 1}
-    await node.refused("POST", f"{SEARCH}?partition=all", "invalid_request", json=body)
+    await node.refused("POST", f"{SEARCH}?partition=all", "partition_required", json=body)
     await node.refused("GET", f"{SEARCH}?index=none&eq=1&partition=1", "unknown_index")
 
 
@@ -108,7 +103,7 @@ async def test_range_search_of_a_large_partition_asks_for_an_index(node, log, mo
         await log.search_page("logs", "level", prefix="e", partition=1)
     words = ("--all-partitions", "--server", node.config.http_url)
     assert not (await cute_here("index", "create", "logs", "l", "value:/level", *words)).code
-    for name in NAMES:
+    for name in "logs", *NAMES[1:]:
         await node.until(lambda name=name: node.replica.indexes.info(name, "l").state == "ready")
     monkeypatch.undo()
     assert (await log.search_page("logs", "level", prefix="e", partition=1)).coverage == 1
@@ -116,7 +111,7 @@ async def test_range_search_of_a_large_partition_asks_for_an_index(node, log, mo
     assert [len(await log.indexes(name)) for name in NAMES] == [1, 1, 1]
 
 
-async def test_search_command_covers_all_partitions_on_request(node, log) -> None:
+async def test_search_command_covers_all_partitions(node, log) -> None:
     async def printed(*words: str) -> list[int]:
         done = await cute_here(*command, *words, "--all-partitions", "--json")
         lines = [json.loads(each) for each in done.stdout.splitlines()]
@@ -128,6 +123,5 @@ async def test_search_command_covers_all_partitions_on_request(node, log) -> Non
     assert await printed("level=error") == await printed("level", "--eq", "error") == ERRORS
     assert await printed("level=error", "--desc", "--max", "2") == [28, 26]
     assert await printed("level", "--prefix", "e") == BY_PARTITION
-    first = await cute_here(*command, "level=error")
-    assert len(first.stdout.splitlines()) == 5
-    assert "add --all-partitions" in first.stderr
+    plain = await cute_here(*command, "level=error")
+    assert (len(plain.stdout.splitlines()), plain.stderr) == (len(ERRORS), "")

@@ -12,19 +12,17 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.node.requests.reads.budget import ScanBudget
-from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import searches
 from cute_logger.replication.streams.search.query import Query
 
 STREAM = "/v1/streams/s"
-TEXTS = [{"n": "7", "user": 1, "app": "web", "text": "x" * 100}] * 600
-NUMBERS = [{"n": n, "user": 1, "app": "api"} for n in (7, 7, 8)]
+MISTYPED = [{"n": 7, "user": 1, "app": "web", "text": "x" * 100}] * 600
+MATCHING = [{"n": n, "user": 1, "app": "api"} for n in "778"]
 
 
 @pytest.fixture(params=["leader", "follower"])
 async def log(node, request, monkeypatch) -> AsyncIterator[AsyncClient]:
     """A client of a node that reads its indexes as a leader or as a follower does."""
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     is_leader = request.param == "leader"
     monkeypatch.setattr(node.replica.reads.searches, "_is_leader", lambda: is_leader)
     await node.replica.writes.create_stream("s", {"segment.bytes": 16_000}, timeout_s=60)
@@ -42,7 +40,7 @@ async def fill(node, log: AsyncClient, lines: list[Any], kind: str | None = "btr
         await log.create_index("s", "n", "value:/n", kind=kind)
 
     def is_built(index: Any) -> bool:
-        has_filters = index.kind != "bloom" or index.records >= len(TEXTS)
+        has_filters = index.kind != "bloom" or index.records >= len(MISTYPED)
         return index.state == "ready" and not index.lag and has_filters
 
     await node.until(lambda: all(map(is_built, node.replica.indexes.of_stream("s"))))
@@ -55,9 +53,16 @@ async def reported_terms(node, **body: Any) -> list[str]:
 
 @pytest.mark.parametrize("kind", [None, "btree", "bloom"])
 async def test_pages_and_charges_are_the_same_without_reports(node, log, monkeypatch, kind) -> None:
-    await fill(node, log, TEXTS + NUMBERS, kind)
-    requests = [("GET", "search?index=user&eq=1&where=n=7", None)]
-    for where in "n=7", "user=1 n=7", "n=7 or app=db", "user=1 n!=7", "n>6", "/user/*=1 n>6":
+    await fill(node, log, MISTYPED + MATCHING, kind)
+    requests = [("GET", "search?index=user&eq=1&where=n=%227%22", None)]
+    for where in (
+        'n="7"',
+        'user=1 n="7"',
+        'n="7" or app=db',
+        'user=1 n!="7"',
+        "app>6",
+        "/user/*=1 app>6",
+    ):
         requests += [
             ("GET", f"records?where={quote(where)}", None),
             ("GET", f"counts?where={quote(where)}", None),
@@ -65,10 +70,10 @@ async def test_pages_and_charges_are_the_same_without_reports(node, log, monkeyp
             ("POST", "search", {"where": where, "order": "desc"}),
         ]
     if kind is not None:
-        requests.append(("GET", "search?index=n&eq=7", None))
+        requests.append(("GET", "search?index=n&eq=7&type=text", None))
     if kind == "btree":
-        requests.append(("GET", "search?index=n&ge=7", None))
-        requests.append(("GET", "search?index=n&ge=7&where=app=api", None))
+        requests.append(("GET", "search?index=n&type=text&ge=7", None))
+        requests.append(("GET", "search?index=n&type=text&ge=7&where=app=api", None))
     charges: list[int] = []
     monkeypatch.setattr(ScanBudget, "charge", lambda _, cost: charges.append(cost))
     monkeypatch.setattr(ScanBudget, "step_cost", 1 << 20)
@@ -92,7 +97,7 @@ async def test_pages_and_charges_are_the_same_without_reports(node, log, monkeyp
 
 
 async def test_repeated_exclusion_parses_no_match_again(node, log, monkeypatch) -> None:
-    await fill(node, log, NUMBERS)
+    await fill(node, log, MATCHING)
     assert not await reported_terms(node, where="user=1 n!=9")
     monkeypatch.setattr(Query, "accepts", accepts := Mock())
     assert not await reported_terms(node, where="user=1 n!=9")
@@ -100,20 +105,20 @@ async def test_repeated_exclusion_parses_no_match_again(node, log, monkeypatch) 
 
 
 async def test_remembered_matches_are_reported_until_the_last_is_trimmed(node, log) -> None:
-    await fill(node, log, TEXTS[:2] + NUMBERS)
+    await fill(node, log, MISTYPED[:2] + MATCHING)
     for before in 1, 2:
-        assert await reported_terms(node, where="user=1 n!=7") == ["n!=7"]
+        assert await reported_terms(node, where='user=1 n!="7"') == ['n!="7"']
         await log.trim("s", before=before)
-    assert not await reported_terms(node, where="user=1 n!=7")
+    assert not await reported_terms(node, where='user=1 n!="7"')
 
 
 async def test_sample_of_an_index_covers_each_term_within_the_page(node, log) -> None:
-    rare = [{"n": "7", "app": "mail"}, {"user": "2"}]
-    await fill(node, log, NUMBERS + TEXTS + rare + NUMBERS)
-    assert await reported_terms(node, where="n=7 app=mail") == ["n=7"]
-    assert await reported_terms(node, where="n=7 or user=2") == ["n=7", "user=2"]
-    assert not await reported_terms(node, where="n=7 user=3")
-    assert not await reported_terms(node, where="n=7", limit=1)
-    assert not await reported_terms(node, where="n=7", limit=1, order="desc")
-    assert not await reported_terms(node, where="n=7", to_time="1970-01-01T00:00:02Z")
-    assert not await reported_terms(node, where="n=7", from_time="1970-01-01T00:10:04Z")
+    rare = [{"n": 7, "app": "mail"}, {"user": 2}]
+    await fill(node, log, MATCHING + MISTYPED + rare + MATCHING)
+    assert await reported_terms(node, where='n="7" app=mail') == ['n="7"']
+    assert await reported_terms(node, where='n="7" or user="2"') == ['n="7"', 'user="2"']
+    assert not await reported_terms(node, where='n="7" user=3')
+    assert not await reported_terms(node, where='n="7"', limit=1)
+    assert not await reported_terms(node, where='n="7"', limit=1, order="desc")
+    assert not await reported_terms(node, where='n="7"', to_time="1970-01-01T00:00:02Z")
+    assert not await reported_terms(node, where='n="7"', from_time="1970-01-01T00:10:04Z")

@@ -1,4 +1,4 @@
-"""A filter reports the values that it misses for their type, and `~` compares numeric texts."""
+"""A filter reports the values that it misses for their type."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import pytest
 from cute_logger.client import AsyncClient, Record
 from cute_logger.common.filter_hints import filter_hints
 from cute_logger.common.where import parse_where, where_text
-from cute_logger.replication.levels import NEWEST_LEVEL
 from support.command import cute_here
 
 LINES = [
@@ -23,31 +22,27 @@ LINES = [
     {"app": "web", "status": 404, "took": None},
 ]
 CASES = [
-    ("status>=500", [2], ["status~>=500"]),
-    ("status>=500 status<600", [2], ["status~<600", "status~>=500"]),
-    ("status=503", [2], ['status=503,"503"']),
-    ('status="503"', [1], ['status="503",503']),
-    ("status!=200", [1, 2, 3, 4], ['status!=200,"200"']),
-    ('status!="200"', [0, 1, 2, 4], ['status!="200",200']),
-    ("ok=false", [2], ['ok=false,"false"']),
-    ("/in/status>500", [2], ["/in/status~>500"]),
-    ("status=503 /in/app=api", [], ['status=503,"503"']),
+    ('status="503"', [1], ["status=503"]),
+    ('status!="200"', [0, 1, 2, 4], ["status!=200"]),
+    ('ok="false"', [1], ["ok=false"]),
+    ('/in/status="503"', [1], ["/in/status=503"]),
+    ('status="503" /in/app=web', [], ["status=503"]),
     ("took>6", [2], ["text and not a number"]),
     ("took~>6", [2], ["text and not a number"]),
-    ("status~>=500", [1, 2], []),
+    ("status>=500 status<600", [1, 2], []),
+    ("status=503", [1, 2], []),
+    ("status!=200", [1, 2, 4], []),
     ('status=503,"503"', [1, 2], []),
     # In these, the type makes no difference to the result.
-    ("status>=400 status<500", [4], []),
-    ("status=503 app=web", [2], []),
-    ("status>500 /in/app=web", [2], []),
-    ("status>500 or app=api", [1, 2, 3], []),
-    ("status!=200 or app=api", [1, 2, 3, 4], []),
+    ('status="503" app=api', [1], []),
+    ("took>6 /in/app=web", [2], []),
+    ("took>6 or app=api", [1, 2, 3], []),
+    ('status!="200" or app=web', [0, 1, 2, 4], []),
 ]
 
 
 @pytest.fixture
 async def log(node) -> AsyncIterator[AsyncClient]:
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as client:
         await client.produce("s", [json.dumps(line | {"in": line}) for line in LINES], create=True)
         yield client
@@ -86,51 +81,44 @@ async def test_every_call_warns_once_and_raises_nothing(node, log, caplog) -> No
 
     await log.create_index("s", "status", "value:/status")
     await log.create_index("s", "app", "value:/app")
-    where, converting = "status>=500", "'status~>=500'"
+    where, untyped = 'status="503"', "status=503"
     for call, remedy in [
-        (lambda client: client.read("s", where=where, order="desc"), converting),
-        (lambda client: client.read_log("s*", where=where), converting),
-        (lambda client: client.count("s", where=where), converting),
-        (lambda client: first(client.tail("s", where=where)), converting),
-        (lambda client: first(client.tail_log("s", where=where)), converting),
-        (lambda client: client.read_page("s", 3, where="status<300", wait_ms=50), "~<300"),
-        (lambda client: client.read_log_page("s", where="status<300 app=api", wait_ms=50), "~<300"),
-        (lambda client: client.search_page("s", "app", eq="api", where=where), converting),
-        (lambda client: client.search_page("s", "status", ge=500), converting),
-        (lambda client: client.search_page("s", "status", ge="500"), converting),
-        (lambda client: client.search_page("s", "status", eq=503), '503,"503"'),
-        (lambda client: client.query("s", {"status": "503"}), '"503",503'),
+        (lambda client: client.read("s", where=where, order="desc"), untyped),
+        (lambda client: client.read_log("s*", where=where), untyped),
+        (lambda client: client.count("s", where=where), untyped),
+        (lambda client: first(client.tail("s", where=where)), untyped),
+        (lambda client: first(client.tail_log("s", where=where)), untyped),
+        (lambda client: client.read_page("s", 2, where=where, wait_ms=50), untyped),
+        (lambda client: client.read_log_page("s", where=f"{where} app=web", wait_ms=50), untyped),
+        (lambda client: client.search_page("s", "app", eq="web", where=where), untyped),
+        (lambda client: client.search_page("s", "status", ge="500"), "'status>=500'"),
+        (lambda client: client.search_page("s", "status", eq="503"), untyped),
+        (lambda client: client.query("s", {"status": "503"}), untyped),
     ]:
         async with AsyncClient(node.config.http_url, strict=True) as client:
             await call(client)
             await call(client)
         assert [remedy in note for note in take_notes(caplog)] == [True]
-    await log.count("s", where=where, excludes="api")
+    await log.count("s", where=where, excludes="web")
     assert take_notes(caplog) == []
 
 
 async def test_index_entries_of_another_type_do_not_hide_a_match(log, caplog) -> None:
-    await log.produce("many", ['{"n": "7"}'] * 2000 + ['{"n": 7}'], create=True)
+    await log.produce("many", ['{"n": 7}'] * 2000 + ['{"n": "7"}'], create=True)
     await log.create_index("many", "n", "value:/n")
-    page = await log.search_page("many", "n", eq=7, limit=1)
+    page = await log.search_page("many", "n", eq="7", limit=1)
     assert [record.offset for record in page.records] == [2000]
     assert len(take_notes(caplog)) == 1
 
 
 async def test_client_warns_once_for_a_stream_and_field(log, caplog) -> None:
-    lines = [json.dumps({"id": str(number), "a>b": "1", "a>c": "1"}) for number in range(3)]
+    lines = [json.dumps({"id": number, "a>b": 1, "a>c": 1}) for number in range(3)]
     for stream in "one", "two":
         await log.produce(stream, lines, create=True)
-        for filters in ["id=0", "id=1", "id!=2", "id>0"], ["a>b=1", '"a>b">0'], ["a>c=1"]:
+        for filters in ['id="0"', 'id="1"', 'id!="2"'], ['a>b="1"', '"a>b"!="1"'], ['a>c="1"']:
             for where in filters:
                 await log.read(stream, where=where)
             assert len(take_notes(caplog)) == 1, filters
-
-
-async def test_range_does_not_claim_to_have_skipped_a_text_outside_it(log, caplog) -> None:
-    await log.create_index("s", "status", "value:/status")
-    await log.search_page("s", "status", ge=900)
-    assert ["may have skipped" in note for note in take_notes(caplog)] == [True]
 
 
 async def test_comparison_of_a_header_reports_the_texts_that_it_skips(node, log) -> None:
@@ -139,7 +127,7 @@ async def test_comparison_of_a_header_reports_the_texts_that_it_skips(node, log)
     for where, count, remedies in [
         ("header:plain>3", 1, []),
         ("header:plain>3 header:plain<5", 0, []),
-        ("header:padded>3", 0, ["header:padded~>3"]),
+        ("header:padded>3", 1, []),
         ("header:padded~>3", 1, []),
         ("header:unit>3", 0, [None]),
     ]:
@@ -154,7 +142,7 @@ async def test_only_whole_decimal_texts_are_converted(log) -> None:
     await log.produce("odd", [json.dumps({"v": text}) for text in numbers + others], create=True)
     for name in ("v", "/v/*"):
         for bound, expected in ((6, numbers), (7, numbers[-2:]), (2**53, numbers[-1:])):
-            found = await log.read("odd", where=f"{name}~>{bound}")
+            found = await log.read("odd", where=f"{name}>{bound}")
             assert [record.json()["v"] for record in found] == expected
 
 
@@ -171,13 +159,13 @@ def test_term_is_written_as_it_was_parsed(text: str) -> None:
         ("Time>100", None),
         ("sizes=large", None),
         ("sizes>1", "write size>1"),
-        ("statu>1", "write status~>1"),
-        ("statu=1", 'write status=1,"1"'),
+        ("statu>1", "write status>1"),
+        ("statu=1", "write status=1"),
     ],
 )
 def test_spelling_advice_has_the_type_of_the_term(where: str, advice: str | None) -> None:
     sample = [(b'{"time": "2026-01-31T12:00:00Z", "size": 5, "status": "200"}', {})]
-    hints = filter_hints(parse_where(where), sample=sample, is_shell=False, of_types=False)
+    hints = filter_hints(parse_where(where), sample=sample, is_shell=False)
     assert [str(advice) in hint.text for hint in hints] == ([True] if advice else [])
 
 

@@ -67,10 +67,29 @@ async def test_until_that_looks_like_a_timestamp_causes_a_warning(
     assert not caplog.records
     for _ in range(2):
         assert offsets(await log.read("s", until=(FIRST_S + 120) * 1000)) == [0, 1]
-        assert len(await log.read("s", until=FIRST_S)) == 5
-    ms, seconds = caplog.messages
+    (ms,) = caplog.messages
     assert "is interpreted as a time in ms" in ms
-    assert "looks like Unix seconds" in seconds
+    with pytest.raises(ValueError, match="looks like Unix seconds"):
+        await log.read("s", until=FIRST_S)
+
+
+async def test_a_time_selects_older_records_after_later_ones(log: AsyncClient, node: Node) -> None:
+    """The range still ends near the time, so that a reader can continue there."""
+    end = at(2)
+    assert (await log.read_page("s", until=end)).next_offset == 2
+    late = await log.produce("s", Record(b"", timestamp=at(0)))
+    await log.produce("other", Record(b"", timestamp=at(9)), create=True)
+    await log.produce("s", Record(b"", timestamp=at(9)))
+    for order, step in ("asc", 1), ("desc", -1):
+        wanted = [0, 1, 5][::step]
+        assert offsets(await log.read("s", until=end, order=order)) == wanted
+        each = [r async for r in log.read_iter("s", stop=end, order=order, page_records=1)]
+        assert offsets(each) == wanted
+        assert offsets(await log.read_log("*", until=end, order=order, page_records=1)) == wanted
+        query = {"until": end.isoformat(), "order": order}
+        page = await node.call("GET", "/v1/log", status=200, params=query)
+        assert ([each["offset"] for each in page["records"]], page["until"]) == (wanted, late.index)
+    assert (await log.read_page("s", until=end)).next_offset == 6
 
 
 async def test_invalid_until_is_named_in_the_error(log: AsyncClient) -> None:

@@ -7,24 +7,19 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from datetime import timedelta
-from itertools import product
 from typing import Any
 from urllib.parse import quote
 
 import pytest
 from aiokafka import AIOKafkaProducer
 
-from cute_logger.client import AsyncClient, Client, Count, InvalidRequest, NoMatch, Record
+from cute_logger.client import AsyncClient, Client, Count, NoMatch, Record
 from cute_logger.client.api import counts
 from cute_logger.common.where import parse_where, parse_words, where_text
-from cute_logger.node.http import request, routes
-from cute_logger.node.requests.problems import invalid
 from cute_logger.node.requests.reads import budget
 from cute_logger.replication.api import scan_slots
 from cute_logger.replication.api.reads import Reads
-from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import scan, search, tally
-from support.command import cute_here
 
 from ...http.test_compaction import compacted
 from ..admission.test_access import ROOT
@@ -51,7 +46,6 @@ def numbers(records: Any) -> list[int]:
 
 @pytest.fixture
 async def log(node) -> AsyncIterator[AsyncClient]:
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as client:
         await client.create_stream("logs", {"compression.type": "zstd"})
         for first in range(0, COUNT, 8):
@@ -305,7 +299,6 @@ async def test_scanned_bytes_count_against_a_quota(start_node, tmp_path) -> None
     (root := tmp_path / "root").touch(mode=0o600)
     root.write_text(ROOT)
     node = await start_node(root_token_file=str(root))
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     events = {"Accept": "application/x-ndjson"}
     async with AsyncClient(node.config.http_url, token=ROOT) as log:
         await log.create_stream("logs")
@@ -313,7 +306,7 @@ async def test_scanned_bytes_count_against_a_quota(start_node, tmp_path) -> None
         await log.produce("logs", [Record(b"x" * 1000, "k")] * 100, compression="zstd")
         for number, (path, options, status) in enumerate(
             [
-                (f"{LOGS}/records?contains=none", {}, 200),  # as released
+                (f"{LOGS}/records?contains=none", {}, 200),
                 (f"{LOGS}/records?where=a=1", {}, 429),
                 (f"{LOGS}/records?excludes=x", {}, 429),
                 (f"{LOGS}/records?where=a=1&key=k", {}, 429),
@@ -345,23 +338,3 @@ async def test_scanned_bytes_count_against_a_quota(start_node, tmp_path) -> None
         await log.produce("other", "a", create=True)
     async with AsyncClient(node.config.http_url, token=token) as log:
         assert (await log.count("*")).total == 1
-
-
-async def test_filter_is_never_dropped_for_a_node_that_refuses_it(node, log, monkeypatch) -> None:
-    """A node of 0.4.0 refuses unknown parameters in this way; `contains` has a fallback."""
-
-    async def read_query(asked: Any, wanted: type) -> Any:
-        for name in ("contains", "where", "level"):
-            if name in asked.parameters or f"{name}=" in asked.rel_url.raw_query_string:
-                raise invalid(name, f"unknown parameter '{name}'")
-        return await request.read_query(asked, wanted)
-
-    monkeypatch.setattr(routes, "read_query", read_query)
-    calls = [log.read, log.read_log, lambda *name, **more: anext(log.tail(*name, **more))]
-    filters = [{"where": "n=1"}, {"level": "error"}, {"where": "n=1", "contains": "n"}]
-    for call, options in product(calls, filters):
-        with pytest.raises(InvalidRequest) as refused:
-            await call("logs", **options)
-        assert "require nodes of 0.5.0" in refused.value.__notes__[0]
-    done = await cute_here("read", "logs", "n=1", "--server", node.config.http_url)
-    assert (done.code, done.stdout, "require nodes of 0.5.0" in done.stderr) == (1, b"", True)

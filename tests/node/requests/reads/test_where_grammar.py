@@ -1,4 +1,4 @@
-"""The syntax of comparisons, and its compatibility with the filters that 0.7.0 accepts."""
+"""The syntax of comparisons, which must not change the meaning of any other filter."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cute_logger.common.where import Comparison, parse_where, parse_words, where
 from support.extent import extent
 from support.seeds import seeds
 
-# The grammar of 0.7.0. It is frozen: never adapt it to the parser.
+# The grammar without comparisons. It is frozen: never adapt it to the parser.
 QUOTED = r'"(?>[^"\\]|\\.)*+"'
 WORD = re.compile(rf"(?:{QUOTED}|\S)+", re.DOTALL)
 TERM = re.compile(rf"({QUOTED}|[^=]*?)(!?=)(.*)", re.DOTALL)
@@ -35,15 +35,15 @@ PIECES = [
 ]
 
 
-def released_literal(typed: str) -> tuple[str, bool]:
+def reference_literal(typed: str) -> tuple[str, bool]:
     try:
         return (json.loads(typed), True) if typed[:1] == '"' else (typed, False)
     except ValueError:
         return typed, False
 
 
-def released_parse(words: list[str], *, is_text: bool = False) -> Any:
-    """Return the groups of terms that 0.7.0 makes of the words; None if it refuses them."""
+def reference_parse(words: list[str], *, is_text: bool = False) -> Any:
+    """Return the groups of terms in the words; None if that grammar refuses them."""
     groups: list[list[Any]] = [[]]
     for word in words:
         if found := TERM.fullmatch(word):
@@ -51,9 +51,9 @@ def released_parse(words: list[str], *, is_text: bool = False) -> Any:
             if not name or name[-1] in "!<>~":
                 return None
             values = (
-                [(typed, True)] if is_text else map(released_literal, VALUE.findall(f"{typed},"))
+                [(typed, True)] if is_text else map(reference_literal, VALUE.findall(f"{typed},"))
             )
-            groups[-1].append((released_literal(name)[0], tuple(values), operator == "!="))
+            groups[-1].append((reference_literal(name)[0], tuple(values), operator == "!="))
         elif word.lower() == "or":
             groups.append([])
         elif word.lower() != "and":
@@ -69,26 +69,25 @@ def attempt(parse: Any, *args: Any, **options: Any) -> Any:
 
 
 @pytest.mark.parametrize("seed", seeds(extent(1, 50)))
-def test_released_filters_keep_their_meaning_and_old_nodes_refuse_new_ones(seed: int) -> None:
+def test_only_text_that_is_no_other_filter_is_a_comparison(seed: int) -> None:
     random, seen = Random(seed), Counter[str]()
     for _ in range(10_000):
         text = "".join(random.choices(PIECES, k=random.randint(1, 7)))
-        for old, new in (
-            (released_parse(WORD.findall(text)), attempt(parse_where, text)),
-            (released_parse([text]), attempt(parse_words, [text])),
-            (released_parse([text], is_text=True), attempt(parse_words, [text], is_text=True)),
+        for expected, parsed in (
+            (reference_parse(WORD.findall(text)), attempt(parse_where, text)),
+            (reference_parse([text]), attempt(parse_words, [text])),
+            (reference_parse([text], is_text=True), attempt(parse_words, [text], is_text=True)),
         ):
-            if old is not None:
-                # Equal bytes, because nodes of both versions continue each other's cursors.
-                assert msgspec.msgpack.encode(new) == msgspec.msgpack.encode(old), text
-                seen["released"] += 1
-            elif new is not None:
-                assert any(isinstance(term, Comparison) for group in new for term in group), text
-                sent = where_text(new)
-                assert released_parse(WORD.findall(sent)) is None, text
+            if expected is not None:
+                # Equal bytes, because stored cursors contain a digest of them.
+                assert msgspec.msgpack.encode(parsed) == msgspec.msgpack.encode(expected), text
+                seen["other"] += 1
+            elif parsed is not None:
+                assert any(isinstance(term, Comparison) for group in parsed for term in group), text
+                sent = where_text(parsed)
                 assert where_text(parse_where(sent)) == sent, text
-                seen["new"] += 1
-    assert min(seen["released"], seen["new"]) > 300, seen
+                seen["comparison"] += 1
+    assert min(seen["other"], seen["comparison"]) > 300, seen
 
 
 @pytest.mark.parametrize(

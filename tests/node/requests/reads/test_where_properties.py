@@ -13,7 +13,6 @@ import msgspec
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.streams.search import parts, scan, tally
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.members import columns, to_cell
@@ -51,6 +50,12 @@ class Line:
 
 def typed(scalar: Any) -> tuple[bool, Any]:
     return isinstance(scalar, bool), scalar
+
+
+def matched_by(scalars: list[Any]) -> set[tuple[bool, Any]]:
+    """Return the values that a term finds: one that is not a text also finds its spelling."""
+    spellings = [json.dumps(each) for each in scalars if not isinstance(each, str)]
+    return {*map(typed, scalars + spellings)}
 
 
 def values_in(line: Line, name: str) -> set[tuple[bool, Any]]:
@@ -138,7 +143,7 @@ def some_filter(random: Random, names: list[str]) -> tuple[dict[str, Any], Any]:
     def passes(line: Line) -> bool:
         return (
             any(
-                all(bool(values_in(line, n) & {*map(typed, v)}) != is_not for n, is_not, v in group)
+                all(bool(values_in(line, n) & matched_by(v)) != is_not for n, is_not, v in group)
                 for group in groups
             )
             and ("level" not in options or line.document.get("level") in FROM_WARNING)
@@ -164,7 +169,6 @@ async def test_filters_and_counts_agree_with_the_reference(node, monkeypatch, se
     ):
         if random.random() < 0.6:
             monkeypatch.setattr(module, name, small)
-    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient(node.config.http_url) as log:
         await log.create_stream("logs", partitions=partitions)
         lines: list[Line] = []
@@ -172,7 +176,7 @@ async def test_filters_and_counts_agree_with_the_reference(node, monkeypatch, se
             if number == 5 and is_indexed:
                 for name, on in INDEXES.items():
                     await log.create_index("logs", name, on, kind=random.choice(["btree", "bloom"]))
-            stream = ["logs", "logs@1", "logs@2"][number % partitions]
+            stream = f"logs@{number % partitions}" if partitions > 1 else "logs"
             some = [some_record(random) for _ in range(random.choice([1, 7, 90]))]
             codec = random.choice([None, "zstd", "lz4"])
             receipt = await log.produce(stream, [each for each, _ in some], compression=codec)
@@ -192,7 +196,7 @@ async def check_reads(log: AsyncClient, random: Random, options: dict, wanted: l
     assert places(found) == places(wanted)[::step], options
     found = (await log.query("logs", [], partition="all", **options)).records
     assert sorted(places(found)) == sorted(places(wanted)), options
-    stream = random.choice(wanted).stream if wanted else "logs"
+    stream = random.choice(wanted).stream if wanted else "logs@0"
     own = [each for each in wanted if each.stream == stream][::step]
     pages = log.query_pages(stream, [], limit=size, **options)
     assert [r.offset async for page in pages for r in page.records] == [e.offset for e in own]

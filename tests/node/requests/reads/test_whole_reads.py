@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -52,30 +51,30 @@ async def test_explicit_limit_may_exceed_a_page(log: AsyncClient) -> None:
     assert offsets(await log.read("orders", -7, limit=12_000)) == [*range(14_993, 15_000)]
 
 
-async def test_truncated_read_warns_once(
-    log: AsyncClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("order", ["asc", "desc"])
+async def test_read_without_a_limit_returns_the_whole_range(log: AsyncClient, order: str) -> None:
+    await log.produce("orders", [b""] * 5_001)
+    for options in {}, {"limit": None}:
+        assert len(await log.read("orders", order=order, **options)) == 5_001
+
+
+async def test_appends_do_not_prolong_a_read_without_a_limit(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cute_logger.client.api.reads._told", set())
-    await log.produce("orders", [b""] * 501)
-    with caplog.at_level(logging.WARNING, "cute_logger"):
-        await log.read("orders", limit=500)
-        await log.read("orders", 1)
-        assert not caplog.messages
-        for _ in range(2):
-            assert len(await log.read("orders")) == 500
-    (said,) = caplog.messages
-    assert "read('orders') returned 500 records" in said
-    assert "read_iter()" in said
+    await log.produce("orders", [b""] * 5_001)
+    between_pages(monkeypatch, log, lambda: log.produce("orders", "later"))
+    assert len(await log.read("orders")) == 5_001
 
 
 async def test_a_read_without_a_limit_has_64_mib_at_most(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A caller that uses only the first record still pays for the whole read."""
     monkeypatch.setattr("cute_logger.client.api.page_collector.BYTES_MAX", 2_000_000)
     for _ in range(5):
         await log.produce("orders", LARGE)
-    assert len(await log.read("orders")) == 3
+    with pytest.raises(ValueError, match="use read_iter"):
+        await log.read("orders")
+    assert len(await log.read("orders", 3)) == 2
     assert len(await log.read("orders", limit=500)) == 5
 
 

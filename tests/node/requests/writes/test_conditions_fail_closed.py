@@ -7,7 +7,6 @@ import threading
 from collections import Counter
 from collections.abc import AsyncIterator
 
-import msgspec
 import pytest
 
 from cute_logger.client import (
@@ -16,12 +15,10 @@ from cute_logger.client import (
     InvalidRequest,
     NoMatch,
     OffsetTrimmed,
+    PartitionRequired,
     TxAppend,
     Unchanged,
 )
-from cute_logger.node.http.handlers import records as handlers
-from cute_logger.node.requests.problems import invalid
-from cute_logger.node.requests.writes import conditions as parsing
 from cute_logger.replication.api import conditions
 from cute_logger.replication.model.types import Append, NoRecord
 from cute_logger.replication.streams.search.searches import Searches
@@ -29,6 +26,8 @@ from cute_logger.storage.batches import kafka
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.record import Record, encode_records
 from support.kafka_batches import PACKED, forged, kafka_batch
+
+from ...topics.helpers import held_queue, queued
 
 pytestmark = pytest.mark.slow
 
@@ -61,16 +60,7 @@ async def check_refused(log: AsyncClient, only_if, **facts: object) -> None:
 # ---- the stream's identity
 
 
-@pytest.mark.parametrize("knows_ids", [True, False], ids=["current", "leader_before_0.4.0"])
-async def test_condition_from_a_read_fails_on_a_new_stream(log, monkeypatch, knows_ids) -> None:
-    def without_ids(condition, parse=parsing.no_record_checks):
-        if b"stream_id" in msgspec.json.encode(condition):
-            raise invalid("if", "Object contains unknown field `stream_id`")
-        return parse(condition)
-
-    if not knows_ids:
-        monkeypatch.setattr(parsing, "no_record_checks", without_ids)
-        monkeypatch.setattr(handlers, "no_record_checks", without_ids)
+async def test_condition_from_a_read_fails_on_a_new_stream(log) -> None:
     await create(log, "a", "b")
     seen = await log.query("s", {"by-key": "k"})
     old = seen.condition.stream_id
@@ -112,7 +102,7 @@ async def test_condition_without_an_offset_covers_all_partitions(log, is_indexed
     await create(log, partitions=3)
     if is_indexed:
         await log.create_index("s@2", "keys", "key")
-        await log.create_index("s@2", "by-key", "header:other")
+        await log.create_index("s@2", "by-key", "header:other", replace=True)
     await log.produce("s@2", "v", key="another")
     await log.produce("s", "v", only_if=KINDS)
     await log.produce("s@2", "v", key="k")
@@ -123,22 +113,25 @@ async def test_condition_without_an_offset_covers_all_partitions(log, is_indexed
         await log.produce("s", "v", only_if=KINDS[0])
 
 
-async def test_partition_name_offset_or_id_limit_a_condition_to_one_partition(log) -> None:
+async def test_name_of_a_partition_limits_a_condition_to_it(log) -> None:
     await create(log, partitions=3)
-    for name in "s@1", "s@2":
+    for name in "s@1", "s@2", "s@0":
         await log.produce(name, "v", key="k", only_if=Unchanged("k", -1))
-    seen = await log.query("s", {"by-key": "k"})
-    await log.produce("s", "v", key="k", only_if=seen.condition)
-    await log.produce("s", "v", key="k", only_if=Unchanged("k", 0))
+    seen = await log.query("s@0", {"by-key": "k"})
+    await log.produce("s@0", "v", key="k", only_if=seen.condition)
+    await log.produce("s@0", "v", key="k", only_if=Unchanged("k", 1))
 
 
 async def test_id_of_one_condition_does_not_limit_another_to_one_partition(log) -> None:
     await create(log, partitions=3)
     await log.produce("s@2", "v", key="k")
-    seen = await log.query("s", {"by-key": "k"})
+    seen = await log.query("s@0", {"by-key": "k"})
     for condition in KINDS:
-        await check_refused(log, [seen.condition, condition], actual=0, stream="s@2")
-    await log.produce("s", "v", only_if=[seen.condition, Unchanged("new", -1)])
+        with pytest.raises(PartitionRequired):
+            await log.produce("s", "v", only_if=[seen.condition, condition])
+        with pytest.raises(PartitionRequired):
+            await log.transact([TxAppend("s", "v", only_if=[seen.condition, condition])])
+    assert (await log.count("s")).total == 1
     await log.delete_stream("s")
     await create(log)
     await check_refused(log, [seen.condition, Unchanged("new", -1)], actual=-1)
@@ -147,14 +140,16 @@ async def test_id_of_one_condition_does_not_limit_another_to_one_partition(log) 
 async def test_partition_added_while_the_append_is_in_flight_is_checked(node, log) -> None:
     await create(log)
     writes, body = node.replica.writes, encode_records([Record(b"v", b"k")])
-    unique = Append("s", body, 1, 1, conditions=(NoRecord.with_value(b"k", -1),))
-    *_, refused = await asyncio.gather(
-        writes.add_partitions("s", 2, timeout_s=60),
-        writes.append(Append("s@1", body, 1, 1), timeout_s=60),
-        writes.append(unique, timeout_s=60),
-        return_exceptions=True,
-    )
-    assert getattr(refused, "facts", None) == {"actual": 0, "stream": "s@1"}
+    unique = {"records": [{"value": "v"}], "if": {"unchanged": {"key": "k", "since": -1}}}
+    path = "/v1/streams/s/records"
+    with held_queue(node):
+        requests = [
+            await queued(node, writes.add_partitions("s", 2, timeout_s=60)),
+            await queued(node, writes.append(Append("s@1", body, 1, 1), timeout_s=60)),
+            await queued(node, node.refused("POST", path, "condition_failed", json=unique)),
+        ]
+    *_, problem = await asyncio.gather(*requests)
+    assert (problem["actual"], problem["stream"]) == (0, "s@1")
 
 
 async def test_look_ups_in_partitions_are_bounded(log, monkeypatch) -> None:

@@ -23,7 +23,6 @@ from cute_logger.commands.backup.contents import check
 from cute_logger.commands.backup.location import Folder
 from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.node.requests.reads import freshness
-from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.state.commands import CreateStream, RaiseLevel
 from cute_logger.storage.batches.batch import BODY_BYTES_MAX
@@ -87,7 +86,6 @@ async def test_a_follower_knows_the_new_limit_before_it_refuses(
 ) -> None:
     monkeypatch.setattr(freshness, "_SECOND_CHECK_S", DEADLINE_S)
     leader, follower = cluster[:2]
-    await follower.until(lambda: follower.replica.status.cluster().feature_level == NEWEST_LEVEL)
     await follower.until(lambda: follower.context.has_caught_up)
     await leader.create("films", **LARGE)
     await post(follower, b'{"records": [{"value": "a"}]}' + b" " * 9 * MiB)

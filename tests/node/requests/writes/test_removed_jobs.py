@@ -65,7 +65,7 @@ async def test_waiting_worker_is_warned_when_retention_removes_a_delayed_job(
     text = (
         "1 unfinished job of group g removed by retention or a trim: offsets 1 to 1 of stream jobs"
     )
-    async with log.work("jobs", group="g") as jobs:
+    async with log.work("jobs", group="g", on_gap="skip") as jobs:
         async with await anext(jobs):
             pass
         while (await log.group("g")).streams[0].offset != 1:
@@ -138,16 +138,19 @@ async def test_new_group_is_warned_of_earlier_trims_without_a_gap(
     assert await counted(node, "trimmed") == 0
 
 
-async def test_compaction_of_unread_jobs_is_reported(node: Any, log: AsyncClient) -> None:
+async def test_compaction_of_unread_jobs_only_warns(
+    node: Any, log: AsyncClient, caplog: Any
+) -> None:
     await log.create_stream("jobs", COMPACTED)
     await ask(node, take=1)
     await log.produce("jobs", [Record(b"v", key) for key in (b"a", b"b", b"c", b"b", b"c", b"b")])
     await compact(log, [0, 4, 5])
-    async with log.work("jobs", group="g", on_gap="raise") as jobs:
-        with pytest.raises(Gap) as raised:
-            await anext(jobs)
-    gap = raised.value
-    assert (gap.start, gap.end, gap.facts["count"], gap.facts["reason"]) == (1, 4, 3, "compacted")
+    async with log.work("jobs", group="g") as jobs:
+        for offset in 0, 4, 5:
+            async with await anext(jobs) as job:
+                assert job.record.offset == offset
+    (warning,) = (each for each in caplog.records if each.name.endswith("work.worker"))
+    assert (warning.start, warning.end, warning.count, warning.reason) == (1, 4, 3, "compacted")
     assert await counted(node, "compacted") == 3
 
 

@@ -116,6 +116,7 @@ def run_on_leader(work: Callable[[Process], Awaitable[None]], folder: Path) -> N
         world.scheduler.is_over = True
 
     world = Cluster(1, Mode("quiet", varies=False), None, str(folder))
+    world.network.late_share = 0.0  # one late message changes the counts by several per cent
     with simulated_time_and_randomness(world.monotonic, 1):
         for node in world.nodes.values():
             node.start()

@@ -12,11 +12,12 @@ from cute_logger.commands.backup import catalog
 from cute_logger.commands.backup.catalog import Backup, SegmentPiece
 from cute_logger.commands.backup.location import BackupLocation, Folder
 from cute_logger.commands.backup.progress import NO_PROGRESS
-from cute_logger.commands.backup.restoring import BUILDING, build
+from cute_logger.commands.backup.restoring import build
 from cute_logger.replication.engine.forced_recovery import EVENTS
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.folder import checkpoint
+from cute_logger.storage.folder.data_folder import RESTORING_NAME
 from cute_logger.storage.segments.names import store_path
 from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
 from support.backups import newest_backup
@@ -86,7 +87,7 @@ def test_interrupted_restore_yields_all_of_the_backup_or_nothing(
         is_there = disk.exists("/data/format")
         assert is_there or has_stopped
         if not is_there:
-            if disk.exists(f"/data/{BUILDING}"):
+            if disk.exists(f"/data/{RESTORING_NAME}"):
                 with pytest.raises(WrongFormat):
                     open_folder(CONFIG, disk)
                 disk.end_process()

@@ -26,6 +26,7 @@ from cute_logger.replication.streams.snapshots.exchange import SnapshotExchange
 from cute_logger.replication.streams.snapshots.removed_segments import RemovedSegments
 from cute_logger.replication.streams.snapshots.staging import Staging
 from cute_logger.storage.errors import DamagedBatch
+from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from cute_logger.storage.segments.names import SegmentName, store_path
 from cute_logger.testing.sim.engine.runner import simulate
@@ -150,7 +151,7 @@ def node_without_room_does_not_delay_an_erasure() -> None:
 
 
 def silent_follower_does_not_pause_compaction() -> None:
-    """A follower of 0.11.0 reports no lack of space, and only stops reading."""
+    """The follower stops reading without having reported a lack of space."""
     with returning() as case, pytest.MonkeyPatch.context() as patch:
         patch.setattr(source, "IDLE_S", 30.0)
         patch.setattr(SnapshotExchange, "missing_bytes", 0)
@@ -285,6 +286,18 @@ def test_hollow_segments_are_damage_if_their_record_is_unreadable() -> None:
                 recovered.stream_files.read(1, 0, 1)
 
 
+def test_hollow_segments_are_no_damage_after_a_rollback() -> None:
+    with returning() as case:
+        stop_without_room(case)
+        with DataFolder.open(DATA, case.node.id, case.node.disk) as folder:
+            folder.renew_disk_id("a test")
+        with StoppedFolder.open(DATA, case.node.disk) as stopped:
+            assert not any(each.is_damage for each in verification.Verification(stopped).run())
+        with closing(recovery.recover(case.node._config(), case.node.disk)) as recovered:
+            assert recovered.stream_files.given_up.ends
+            assert recovered.stream_files.detected_damage == []
+
+
 def stopped_folder_is_verified_and_exported() -> None:
     with returning() as case:
         stop_without_room(case)
@@ -293,7 +306,7 @@ def stopped_folder_is_verified_and_exported() -> None:
             assert not any(finding.is_damage for finding in findings)
             assert sum("given up" in finding.reason for finding in findings) == 3
             export = Export(folder)
-            assert [record.offset for _, record in export.records("mixed")] == [2, 3, 4]
+            assert [each.record.offset for each in export.records("mixed")] == [2, 3, 4]
             assert [*export.records("logs"), *export.records("gone")] == []
 
 

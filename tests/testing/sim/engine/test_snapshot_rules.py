@@ -299,7 +299,7 @@ def test_broken_snapshot_rule_is_detected(
     break_it(monkeypatch)
     try:
         kept = rule()
-    except (StorageError, TypeError):
+    except StorageError, TypeError:
         kept = False
     assert not kept
 

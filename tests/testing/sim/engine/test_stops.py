@@ -11,11 +11,11 @@ from support.extent import extent
 from support.stops import Case, all_cases, rehearsal
 
 SAMPLE_SIZE = 3
-"""The number of cases for each cluster size and build."""
+"""The number of cases for each cluster size."""
 
 
-def is_wrongly_approved(case: Case, *, is_released: bool, is_crash: bool) -> bool:
-    with rehearsal(case, int(is_crash), is_released=is_released) as cluster:
+def is_wrongly_approved(case: Case, *, is_crash: bool) -> bool:
+    with rehearsal(case, int(is_crash)) as cluster:
         if (probed := cluster.probe()) is None:
             return False
         status, index, views = probed
@@ -31,23 +31,21 @@ def is_wrongly_approved(case: Case, *, is_released: bool, is_crash: bool) -> boo
 
 
 @pytest.mark.parametrize(
-    ("name", "is_released", "can_stop"),
+    ("name", "can_stop"),
     [
-        ("of3-drained2-low1-stop0", False, True),
-        ("of3-drained2-low1-stop0", True, False),
-        ("of3-cut12-stop0", False, False),
-        ("of3-low1-low2-stop0", False, False),
-        ("of4-cut01-cut12-full0-stop1", False, False),
-        ("of5-full3-low2-stopped3-stop1", False, False),
-        ("of5-full3-low2-stopped3-stop1", True, False),
-        ("of5-low2-stopped3-stop1", False, True),
-        ("of5-cut02-low3-stop1", True, True),
-        ("of5-cut01-cut23-low4-stop0", False, True),
-        ("of5-cut01-full1-low2-stop0", False, False),
+        ("of3-drained2-low1-stop0", True),
+        ("of3-cut12-stop0", False),
+        ("of3-low1-low2-stop0", False),
+        ("of4-cut01-cut12-full0-stop1", False),
+        ("of5-full3-low2-stopped3-stop1", False),
+        ("of5-low2-stopped3-stop1", True),
+        ("of5-cut02-low3-stop1", True),
+        ("of5-cut01-cut23-low4-stop0", True),
+        ("of5-cut01-full1-low2-stop0", False),
     ],
 )
-def test_verdict_foretells_the_outcome(name: str, is_released: bool, can_stop: bool) -> None:
-    with rehearsal(Case.parse(name), 1, is_released=is_released) as cluster:
+def test_verdict_foretells_the_outcome(name: str, can_stop: bool) -> None:
+    with rehearsal(Case.parse(name), 1) as cluster:
         status, index, views = cluster.probe()
         verdict = stop_verdict(status, cluster.target.id, index, views)
         cluster.stop(is_crash=True)
@@ -64,17 +62,14 @@ def test_leader_without_space_passes_over_voters_that_cannot_win_an_election() -
         assert cluster.probe()[0].term == status.term + 1
 
 
-@pytest.mark.parametrize("is_released", [False, True], ids=["current", "released"])
 @pytest.mark.parametrize("voters", [3, 4, 5])
 @pytest.mark.parametrize("part", range(extent(1, 20)))
-def test_appends_succeed_after_every_approved_stop(
-    voters: int, is_released: bool, part: int
-) -> None:
-    cases, random = all_cases(voters), Random(f"{voters} {is_released} {part}")
+def test_appends_succeed_after_every_approved_stop(voters: int, part: int) -> None:
+    cases, random = all_cases(voters), Random(f"{voters} {part}")
     wrong = [
         str(case)
         for case in extent(random.sample(cases, SAMPLE_SIZE), cases[part::20])
         for is_crash in extent([random.random() < 0.5], [False, True])
-        if is_wrongly_approved(case, is_released=is_released, is_crash=is_crash)
+        if is_wrongly_approved(case, is_crash=is_crash)
     ]
     assert wrong == []

@@ -1,0 +1,119 @@
+"""Revocations from after a restore point, which a restore must not undo.
+
+The token that made a mistaken change has often been revoked because of it. A restore to an earlier
+moment therefore leaves out the tokens that the cluster's later backups and archive show as revoked.
+A backup does not say why it lacks a token, so one that a rollback of the disks has lost counts too.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+
+from cute_logger.replication.state.commands import DeleteToken
+from cute_logger.replication.state.tokens import Token, TokenTable
+from cute_logger.storage.errors import StorageError
+
+from .archive import Archive
+from .catalog import Backup, BadBackup, load_known_state, load_manifest
+from .fallback import locate_backup
+from .location import BackupLocation
+from .progress import Progress
+from .replaying import commands_in
+
+
+class Revocations:
+    """Removes the tokens that were revoked later from a restored table."""
+
+    def __init__(self, tokens: TokenTable, progress: Progress) -> None:
+        self.names: list[str] = []
+        """The names of the tokens that were removed."""
+        self._tokens = tokens
+        self._progress = progress
+        self._failures: list[str] = []
+
+    def apply(self, location: BackupLocation, backup: Backup, index: int) -> None:
+        """Apply what follows Raft index `index` in the history of `backup`, and later histories.
+
+        Blocks. A file that cannot be read is left out, and reported by `warnings`.
+        """
+        if not self._valid_tokens():
+            return
+        try:
+            if (found := locate_backup(location, backup)) is None:
+                raise BadBackup(f"{location.url}/{backup.label} has been removed")
+            own, _ = found
+            self._apply_history(own, index)
+            for history in Archive(location, backup.cluster_id).histories():
+                if history.history > own.history:
+                    self._apply_history(history, 0)
+        except (StorageError, OSError) as error:
+            self._failures.append(str(error))
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a warning if the location may know of further revocations."""
+        if self._failures and self._valid_tokens():
+            yield (
+                f"later revocations of tokens may be missing: {self._failures[0]}."
+                " Check `cute token ls`, and revoke such tokens again"
+            )
+
+    def _valid_tokens(self) -> list[Token]:
+        """Return the tokens that have not expired; a later state may lack the others anyway."""
+        now_ms = time.time_ns() // 1_000_000
+        return [
+            each for each in self._tokens.dump() if each.ends_at is None or each.ends_at > now_ms
+        ]
+
+    def _remove(self, names: set[str]) -> None:
+        self.names += [each.name for each in self._valid_tokens() if each.name in names]
+        self._tokens.load([each for each in self._tokens.dump() if each.name not in names])
+
+    def _apply_history(self, history: Archive, index: int) -> None:
+        index = self._apply_newest_backup(history, index)
+        self._apply_entries(history, index)
+        holes = [(first, last) for first, last in history.missing_ranges() if last > index]
+        self._failures += [history.describe_hole(*each) for each in holes]
+        end = max([index, *(each.last for each in history.pieces)])
+        if history.describe_lost_backup(end) is not None:
+            self._failures.append("a later backup has lost its manifest, or is unfinished")
+
+    def _apply_newest_backup(self, history: Archive, index: int) -> int:
+        """Remove the tokens that the newest readable backup after `index` lacks.
+
+        Return that backup's Raft index, or `index` if there is none.
+        """
+        for file in reversed([each for each in history.backups if each.raft_index > index]):
+            try:
+                backup = load_manifest(history.location, file.name)
+                state = load_known_state(history.location, backup)
+            except BadBackup as error:
+                self._failures.append(str(error))
+                continue
+            with closing(state):
+                find = state.machine.tokens.find
+                self._remove({each.name for each in self._valid_tokens() if not find(each.digest)})
+            return file.raft_index
+        return index
+
+    def _apply_entries(self, history: Archive, index: int) -> None:
+        """Apply the archived revocations after `index`, also those beyond a gap."""
+        files = [each for each in history.pieces if each.last > index]
+        if not files:
+            return
+        self._progress.restart("checking tokens", sum(each.size for each in files))
+        for file, piece in history.read_all(files):
+            self._progress.advance(file.size)
+            if isinstance(piece, BadBackup):
+                self._failures.append(str(piece))
+                continue
+            entries = (entry for entry in piece.indexed_entries() if entry.index > index)
+            revoked = {
+                command.name
+                for entry in entries
+                for command in commands_in(entry)
+                if isinstance(command, DeleteToken)
+            }
+            if revoked:
+                self._remove(revoked)

@@ -1,0 +1,109 @@
+"""The keys whose last record an import has skipped, because an earlier import appended it.
+
+A compacted stream is a table. If it has changed such a key since, the import has not set that key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from cute_logger.client import AsyncClient, Record
+from cute_logger.client.partitions import first_partition
+
+from ..global_order.gaps import pages_skipping_gaps
+
+if TYPE_CHECKING:
+    import sqlite3
+
+_SCHEMA = """
+    CREATE TABLE skipped (
+        key BLOB PRIMARY KEY, partition TEXT, content BLOB, timestamp INT, offset INT,
+        is_changed INT
+    )
+"""
+
+
+class SkippedKeys:
+    """The input's last record of each such key, in a temporary database on disk."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._database: sqlite3.Connection | None = None
+        self._starts: dict[str, int] = {}
+        """The lowest offset of a skipped record, by the stored name of its partition."""
+
+    def add(self, partition: str, records: Sequence[Record], first_offset: int) -> None:
+        """Remember records that an earlier import has appended from `first_offset` on."""
+        if self._database is None:
+            import sqlite3  # every command would pay for it
+
+            self._database = sqlite3.connect("")
+            self._database.execute(_SCHEMA)
+        self._starts[partition] = min(first_offset, self._starts.get(partition, first_offset))
+        # A key without any record in the stream has changed, unless the input deletes it.
+        self._database.executemany(
+            "REPLACE INTO skipped VALUES (?, ?, ?, ?, ?, ?)",
+            (
+                (
+                    each.key,
+                    partition,
+                    _content(each),
+                    each.timestamp,
+                    each.offset,
+                    each.value is not None,
+                )
+                for each in records
+                if each.key is not None
+            ),
+        )
+
+    def discard(self, records: Sequence[Record]) -> None:
+        """Forget the keys of records that this import has appended."""
+        if self._database is not None:
+            keys = ((each.key,) for each in records)
+            self._database.executemany("DELETE FROM skipped WHERE key = ?", keys)
+
+    async def count_changed(self) -> int:
+        """Return the number of keys whose newest record differs from the input's last one."""
+        if self._database is None:
+            return 0
+        for partition, start in self._starts.items():
+            pages = pages_skipping_gaps(
+                self._client.read_pages,
+                first_partition(partition),
+                start,
+                consistency="linearizable",
+            )
+            async for page in pages:
+                self._database.executemany(
+                    "UPDATE skipped SET is_changed = content != ? WHERE key = ? AND partition = ?",
+                    ((_content(each), each.key, partition) for each in page.records),
+                )
+        (count,) = self._database.execute("SELECT total(is_changed) FROM skipped").fetchone()
+        return int(count)
+
+    async def restore_changed(self) -> None:
+        """Append the input's records for the keys that `count_changed` has counted."""
+        for partition in self._starts:
+            assert self._database is not None
+            changed = self._database.execute(
+                "SELECT key, content, timestamp, offset FROM skipped"
+                " WHERE is_changed AND partition = ? ORDER BY rowid",
+                (partition,),
+            )
+            async with self._client.producer(first_partition(partition)) as producer:
+                for key, content, timestamp, offset in changed:
+                    value, *pairs = msgspec.msgpack.decode(content)
+                    headers = [(name, text) for name, text in pairs]
+                    await producer.send_many([Record(value, key, None, timestamp, offset, headers)])
+
+    def close(self) -> None:
+        if self._database is not None:
+            self._database.close()
+
+
+def _content(record: Record) -> bytes:
+    return msgspec.msgpack.encode((record.value, *record.header_list))

@@ -1,1 +1,0 @@
-"""Old import paths: `paths.py` lists them, and `importer.py` makes them work."""

@@ -1,0 +1,50 @@
+"""The streams that an HTTP request may change, and its refusal if it is too late for them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from ...common.attempts import IF_STREAM_ID_HEADER
+from ..requests.names import resolve_name
+from ..requests.reads.freshness import LEVEL_TIMEOUT_S
+from ..requests.writes.late_writes import LateWrite, check_after_catching_up, check_streams
+from .bodies import read_body
+from .request import Request
+
+
+async def check_late_write(request: Request, timeout_s: float) -> None:
+    """Check a request that has waited through a stall. Raises LateWrite, Problem."""
+    if request.traits.takes_stream_id and IF_STREAM_ID_HEADER in request.headers:
+        return  # the leader compares the ids
+    # After a refusal with an unread body, the connection could not tell the retry from old input.
+    streams = _named_streams(request, await read_body(request))
+    if streams or "group" in request.match_info:
+        check = partial(_check, request, streams)
+        await check_after_catching_up(request.write, check, min(timeout_s, LEVEL_TIMEOUT_S))
+
+
+def _named_streams(request: Request, body: bytes) -> list[str]:
+    """Return the stored names of the streams in the request's path, parameters and body."""
+    streams = [request.target.stored] if request.target.stored else []
+
+    def collect(name: str, _: str | None) -> str:
+        streams.append(resolve_name(name).stored)
+        return name
+
+    if request.traits.rename_in_body is not None:
+        with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # it is invalid
+            request.traits.rename_in_body(request, body, collect)
+    return streams
+
+
+async def _check(request: Request, streams: list[str]) -> None:
+    replica, write = request.context.live_replica(), request.write
+    if not streams:  # the request is for a whole group
+        streams = await replica.groups.streams_of(request.match_info["group"])
+    check_streams(write, streams, effect="creates" if request.traits.only_creates else "any")
+    changes = replica.reads.changes
+    if request.traits.reaches_any_stream and changes.was_any_created(write.stalled_at):
+        raise LateWrite("its destination may have been created since")

@@ -1,0 +1,153 @@
+"""Checks of the partitions in which a topic's keys are stored, against the partitioners' hashes.
+
+Both read a step at a time, and keep no key: memory does not depend on the topic's size.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from ...common.partitioners import (
+    DEFAULT_PARTITIONER,
+    HASHES,
+    PARTITIONERS,
+    Partitioner,
+    partition_of,
+)
+from ...storage.batches.batch import Batch
+from ..errors import OffsetTrimmed, unknown_stream
+from ..state.stream import Stream
+from .decoder import batch_weight
+from .reads import Reads
+
+SAMPLED_PARTITIONS: Final = 16
+SAMPLED_RECORDS: Final = 100
+"""Number of each sampled partition's newest offsets whose keys are compared with the hashes."""
+CERTAIN_ODDS: Final = 1_000_000
+"""Odds against chance from which the newest keys show a hash, even if older ones do not fit it."""
+LIKELY_ODDS: Final = 20
+"""Odds against chance from which keys show a hash that all of them fit."""
+HABITUAL_RECORDS: Final = 20
+"""Number of records from which even a single key does: a program has placed it."""
+_READ_BYTES: Final = 256 << 10
+_HASH_WEIGHT: Final = 8
+"""Factor on a batch's weight for hashing its keys, which is done in Python."""
+
+
+class _SampledKey(NamedTuple):
+    entry: int
+    """Raft index of the key's batch."""
+    offset: int
+    partition: int
+    hashes: tuple[int, ...]
+    """The key's hash by each of `PARTITIONERS`."""
+
+
+async def fitting_partitioner(reads: Reads, partitions: Sequence[Stream]) -> Partitioner:
+    """Return the partitioner that the newest keys outside the first partition fit best.
+
+    That is the default one, unless another fits more of them.
+    """
+    used = [number for number, stream in enumerate(partitions) if number and stream.next_offset]
+    newest = sorted(used, key=lambda number: -partitions[number].segments.last_index)
+    keys: list[_SampledKey] = []
+    for number in newest[:SAMPLED_PARTITIONS]:
+        stream = partitions[number]
+        offsets = range(max(0, stream.next_offset - SAMPLED_RECORDS), stream.next_offset)
+        async for batch, start in _batches(reads, stream, offsets):
+            sample = partial(_sample_keys, batch, start, number)
+            keys += await reads.decoder.run(_HASH_WEIGHT * batch_weight(batch), sample)
+    distinct: dict[tuple[int, ...], int] = {}
+    for key in sorted(keys, reverse=True):
+        distinct.setdefault(key.hashes, key.partition)
+
+    def fitting_keys(partitioner: Partitioner, count: int) -> int:
+        at = PARTITIONERS.index(partitioner)
+        fitting = takewhile(lambda key: key[0][at] % count == key[1], distinct.items())
+        run = len(list(fitting))
+        fits_all = run == len(distinct) and count == len(partitions)
+        is_likely = count**run >= LIKELY_ODDS or len(keys) >= HABITUAL_RECORDS
+        return run if (fits_all and is_likely) or count**run >= CERTAIN_ODDS else 0
+
+    def score(partitioner: Partitioner) -> int:
+        # The last partitions may have been added after the last append.
+        counts = len(partitions), max(used, default=0) + 1
+        return max(fitting_keys(partitioner, count) for count in counts)
+
+    best = max(PARTITIONERS, key=score)
+    return best if score(best) > score(DEFAULT_PARTITIONER) else DEFAULT_PARTITIONER
+
+
+def _sample_keys(batch: Batch, start: int, partition: int) -> list[_SampledKey]:
+    return [
+        _SampledKey(batch.index, offset, partition, tuple(each(key) for each in HASHES.values()))
+        for offset, (key, _, _, _) in zip(*batch.rows(), strict=True)
+        if offset >= start and key  # librdkafka sends an empty key anywhere
+    ]
+
+
+class MisplacedKey(NamedTuple):
+    """A record whose key belongs to another partition."""
+
+    partition: int
+    offset: int
+
+
+class KeyScan:
+    """The check that all keys of a topic are in their hash's partition, and how far it has come.
+
+    A cancelled or repeated `find_misplaced` continues where the last one ended.
+    """
+
+    def __init__(self, partitioner: Partitioner, count: int) -> None:
+        self.partitioner = partitioner
+        self.checked_to = [0] * count
+        """The offset in each partition below which no key is misplaced."""
+        self._lock = asyncio.Lock()
+
+    async def find_misplaced(
+        self, reads: Reads, partitions: Sequence[Stream]
+    ) -> MisplacedKey | None:
+        """Return the first retained record that is misplaced, if there is one."""
+        ends = [stream.next_offset for stream in partitions]
+        place = partial(partition_of, count=len(partitions), partitioner=self.partitioner)
+        async with self._lock:
+            for number, stream in enumerate(partitions):
+                offsets = range(self.checked_to[number], ends[number])
+                async for batch, start in _batches(reads, stream, offsets):
+                    find = partial(_first_misplaced, batch, start, place, number)
+                    found = await reads.decoder.run(_HASH_WEIGHT * batch_weight(batch), find)
+                    if found is not None:
+                        return MisplacedKey(number, found)
+                    self.checked_to[number] = batch.next_offset
+        return None
+
+
+def _first_misplaced(
+    batch: Batch, start: int, place: Callable[[bytes], int], partition: int
+) -> int | None:
+    for offset, (key, _, _, _) in zip(*batch.rows(), strict=True):
+        if offset >= start and key is not None and place(key) != partition:
+            return offset
+    return None
+
+
+async def _batches(
+    reads: Reads, stream: Stream, offsets: range
+) -> AsyncIterator[tuple[Batch, int]]:
+    """Yield the retained batches of `offsets`, each with the first of its offsets that counts."""
+    at = offsets.start
+    while (at := max(at, stream.log_start_offset)) < offsets.stop:
+        with suppress(OffsetTrimmed):
+            batches = await reads.batches(stream, at, _READ_BYTES)
+            if not batches:
+                raise unknown_stream(stream.name)
+            for batch in batches:
+                if at < offsets.stop:
+                    yield batch, at
+                    at = batch.next_offset

@@ -1,0 +1,220 @@
+"""Topics: what a bare name means, the names that clients see, and the partitioner."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from ...common.partitioners import DEFAULT_PARTITIONER, Partitioner
+from .. import levels
+from ..engine.engine import Engine
+from ..engine.routing import routing_of
+from ..errors import PartitionRequired, Throttled
+from ..model.partitions import (
+    COPY_RECIPE,
+    FIRST_SUFFIX,
+    base_stream_name,
+    partition_count,
+    partition_required,
+    partitions_of,
+    topic_partition_name,
+)
+from ..model.types import Append, Receipt, Routing
+from ..runtime import clock
+from ..state import settings
+from ..state.machine import StateMachine
+from ..state.release import is_released
+from ..state.stream import Stream
+from .key_placement import KeyScan, fitting_partitioner
+from .reads import Reads
+from .writes import Writes
+
+logger = logging.getLogger(__name__)
+
+_CHECK_SHARE: Final = 0.5
+"""Share of a request's timeout that the check of keys may take; the rest is for its commands."""
+
+
+class Topics:
+    """The API for topics as a whole. Names are stored names, unless a method says otherwise."""
+
+    def __init__(self, writes: Writes, reads: Reads) -> None:
+        self._writes = writes
+        self._reads = reads
+        self._engine: Engine
+        self._machine: StateMachine
+        self._scans: WeakKeyDictionary[Stream, KeyScan] = WeakKeyDictionary()
+        """The unfinished or failed checks of compacted topics, by their first partition."""
+
+    def attach(self, engine: Engine) -> None:
+        self._engine = engine
+        self._machine = engine.machine
+
+    # ---- names, on any node
+
+    @property
+    def has_topic_names(self) -> bool:
+        """Whether a bare name means the whole topic, as far as this node knows."""
+        return self._machine.feature_level >= levels.TOPIC_NAMES
+
+    def is_topic(self, name: str) -> bool:
+        """Return whether `name`, as a bare name, means several partitions."""
+        if self._engine.stopped and is_released(self._machine):
+            return False  # a receipt must not fail, and whatever reads the state does
+        return f"{name}@1" in self._machine.streams and self.has_topic_names
+
+    def public_name(self, name: str) -> str:
+        """Return the name by which responses refer to a partition."""
+        return name + FIRST_SUFFIX if self.is_topic(name) else name
+
+    def public_names(self, names: list[str]) -> list[str]:
+        """Return the names of all partitions of one stream, as responses list them."""
+        if len(names) > 1 and self.has_topic_names:
+            return [names[0] + FIRST_SUFFIX, *names[1:]]
+        return names
+
+    def partition_required(self, topic: str, advice: str) -> PartitionRequired:
+        """Return the refusal of a call that cannot cover `topic`; `advice` says what to use."""
+        return partition_required(topic, partition_count(self._machine.streams, topic), advice)
+
+    def routing(self, topic: str) -> Routing:
+        return routing_of(self._machine, topic)
+
+    def partitions(self, topic: str) -> list[Stream]:
+        """Return a stream's partitions in order. Raises UnknownStream, NotReady."""
+        self._reads.find(topic)
+        streams = self._machine.streams
+        return [streams[name] for name in partitions_of(streams, topic)]
+
+    # ---- idempotency keys
+
+    def partitions_with_key(self, topic: str, key: str) -> list[str]:
+        """Return the partitions that remember an idempotency key, latest append first."""
+        log_time = self._machine.log_time
+        found = [
+            (appended.index, stream.name)
+            for stream in self.partitions(topic)
+            if (appended := stream.keys.find(key, log_time)) is not None
+        ]
+        return [name for _, name in sorted(found, reverse=True)]
+
+    def idempotency_receipt(self, topic: str, key: str) -> Receipt:
+        """Return the receipt of the latest append that used `key` in any partition.
+
+        Raises UnknownIdempotencyKey, with the shortest window of all partitions.
+        """
+        for name in self.partitions_with_key(topic, key):
+            return self._reads.idempotency_receipt(name, key)
+        log_time = self._machine.log_time
+        shortest = max(self.partitions(topic), key=lambda each: each.keys.window_start(log_time))
+        return self._reads.idempotency_receipt(shortest.name, key)
+
+    def batches_of_transaction(
+        self, key: str, appends: Sequence[Append]
+    ) -> list[tuple[str, int]] | None:
+        """Return the partition and number of records of each batch of the transaction with `key`.
+
+        Return None if there was none, or if it had batches outside the topics of `appends`.
+        """
+        machine = self._machine
+        found = (table.find(key, machine.log_time) for table in machine.transaction_tables)
+        known = next(filter(None, found), None)
+        if known is None:
+            return None
+        if not known.counts:  # it was applied below feature level 10, where nothing is routed
+            return [(append.stream, append.count) for append in appends]
+        names = {
+            machine.streams[name].id: name
+            for topic in {base_stream_name(append.stream) for append in appends}
+            for name in partitions_of(machine.streams, topic)
+        }
+        if not names.keys() >= set(known.stream_ids):
+            return None
+        return list(zip(map(names.__getitem__, known.stream_ids), known.counts, strict=True))
+
+    # ---- the partitioner
+
+    async def partitioner(self, topic: str, *, timeout_s: float) -> Routing:
+        """Return a topic's routing as `fix_partitioner` would leave it, on any node.
+
+        Raises PartitionRequired if the stored keys rule that out, and Throttled if their check
+        needs more time; the next call continues it. Raises UnknownStream, and what reads raise.
+        """
+        deadline = asyncio.get_running_loop().time() + _CHECK_SHARE * timeout_s
+        while True:
+            partitions, routing = self.partitions(topic), self.routing(topic)
+            if routing.is_ready:
+                return routing
+            try:
+                async with asyncio.timeout_at(deadline):
+                    partitioner = await self._check_keys(partitions, routing.partitioner)
+            except TimeoutError:
+                detail = f"the keys of topic {topic} are still being checked: repeat the request"
+                raise Throttled(detail) from None
+            if self._reads.find(topic) is partitions[0] and self.routing(topic) == routing:
+                return Routing(routing.partitions, partitioner, is_ready=True)
+
+    async def fix_partitioner(self, topic: str, *, timeout_s: float) -> Routing:
+        """Make a topic ready for routed appends, on the leader, and return its routing.
+
+        A plain stream stays as it is. Raises as `partitioner` does, and the errors of `Writes`.
+        """
+        deadline = clock.now() + timeout_s
+        while not (routing := self.routing(topic)).is_ready:
+            self._writes.check_accepting()
+            first = self._reads.find(topic)
+            was_compacted = first.is_compacted
+            checked = await self.partitioner(topic, timeout_s=deadline - clock.now())
+            if self.routing(topic) != routing or first.is_compacted != was_compacted:
+                continue
+            assert checked.partitioner is not None
+            changes = {settings.PARTITIONER: str(checked.partitioner)}
+            if was_compacted:
+                changes |= settings.checked_keys(checked.partitioner, checked.partitions)
+            with suppress(PartitionRequired):  # another change came first
+                await self._writes.alter_stream(
+                    topic,
+                    changes,
+                    first.identity,
+                    routing=routing,
+                    timeout_s=deadline - clock.now(),
+                )
+                self._scans.pop(first, None)
+                logger.info("topic %s routes keys by %s", topic, checked.partitioner)
+        return routing
+
+    async def _check_keys(
+        self, partitions: Sequence[Stream], partitioner: Partitioner | None
+    ) -> Partitioner:
+        """Return the partitioner to use, given the setting. Raises PartitionRequired."""
+        first = partitions[0]
+        if partitioner is None:
+            partitioner = await fitting_partitioner(self._reads, partitions)
+            if partitioner != DEFAULT_PARTITIONER:
+                raise self.partition_required(
+                    first.name,
+                    f"it has no partitioner yet, and its newest keys fit {partitioner}, not"
+                    f" {DEFAULT_PARTITIONER}. Name a partition, or set it: cute stream alter"
+                    f" {first.name} --config partitioner={partitioner}",
+                )
+        if not first.is_compacted:
+            return partitioner
+        scan = self._scans.get(first)
+        if scan is None or (scan.partitioner, len(scan.checked_to)) != (
+            partitioner,
+            len(partitions),
+        ):
+            scan = self._scans[first] = KeyScan(partitioner, len(partitions))
+        if (misplaced := await scan.find_misplaced(self._reads, partitions)) is not None:
+            raise self.partition_required(
+                first.name,
+                f"it is compacted, and {partitioner} would send the key at offset"
+                f" {misplaced.offset} of {topic_partition_name(first.name, misplaced.partition)}"
+                " elsewhere, so that deleted values would return. Name a partition, such as"
+                f" {first.name}{FIRST_SUFFIX}, or copy the topic: see {COPY_RECIPE}",
+            )
+        return partitioner

@@ -1,0 +1,134 @@
+"""The check that a write by a stream's bare name still means what its request resolved it to.
+
+A request resolves the name in the applied state. But partitions may be added, or the partitioner
+changed, before its command is applied, and a new leader may not have applied such a change yet. So
+the command carries the `Routing` that it assumes, and is proposed only if no command ahead of it
+can change that. Apply knows nothing of this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sized
+from functools import partial
+from typing import TypeAlias
+
+from .. import levels
+from ..errors import Refused
+from ..model.partitions import (
+    base_stream_name,
+    partition_count,
+    partition_required,
+    split_partition,
+    topic_partition_name,
+)
+from ..model.types import UNROUTED, Routing
+from ..state import settings
+from ..state.commands import (
+    AddPartitions,
+    AlterStream,
+    AppendBatch,
+    Command,
+    CreateStream,
+    PublishRestore,
+    RaiseLevel,
+)
+from ..state.duplicates import FirstReceipt
+from ..state.machine import StateMachine
+from .guards import LeadershipCheck, UnlessDuplicate, Verdict
+
+Routings: TypeAlias = Collection[tuple[str, Routing]]
+"""Stored names of streams, each with the routing that a command assumes for its topic."""
+
+_ADVICE = (
+    "a frame, and a batch with a producer's sequence, go to one partition. Name it, or append by"
+    " HTTP without a producer, which routes by key"
+)
+
+
+def is_topic(machine: StateMachine, name: str) -> bool:
+    """Return whether `name` is a bare name that means several partitions."""
+    return f"{name}@1" in machine.streams and machine.feature_level >= levels.TOPIC_NAMES
+
+
+def routing_of(machine: StateMachine, topic: str) -> Routing:
+    """Return how the bare name `topic` is routed in the applied state."""
+    if not is_topic(machine, topic):
+        return UNROUTED
+    first = machine.streams[topic]
+    count = partition_count(machine.streams, topic)
+    partitioner = settings.partitioner_of(first.config)
+    is_checked = not first.is_compacted or settings.has_checked_keys(first.config, count)
+    return Routing(count, partitioner, is_ready=partitioner is not None and is_checked)
+
+
+def outdated_topic(machine: StateMachine, routings: Routings) -> str | None:
+    """Return a topic whose routing is not the assumed one, if there is any."""
+    for name, routing in routings:
+        topic = base_stream_name(name)
+        if routing_of(machine, topic) != routing:
+            return topic
+    return None
+
+
+def may_change_routing(command: Command) -> bool:
+    """Return whether a command can change a topic's routing, other than by deleting it."""
+    if isinstance(command, AlterStream):
+        return settings.PARTITIONER in command.changes or settings.POLICY in command.changes
+    if isinstance(command, CreateStream):
+        return (command.partitions or 1) > 1
+    return isinstance(command, AddPartitions | PublishRestore | RaiseLevel)
+
+
+def affects(command: Command, routings: Routings) -> bool:
+    """Return whether a command that `may_change_routing` is about one of these streams."""
+    if isinstance(command, AlterStream | CreateStream | AddPartitions | PublishRestore):
+        return any(base_stream_name(name) == command.name for name, _ in routings)
+    return True
+
+
+class SameRouting:
+    """A guard that lets a command pass only if its streams have the routing that it assumes.
+
+    Otherwise the outcome is PartitionRequired, unless the check for a duplicate has one. It need
+    not wait for an earlier leader's entries: nothing is proposed until they are applied.
+    """
+
+    def __init__(
+        self,
+        command: Command,
+        routings: Routings,
+        machine: StateMachine,
+        *,
+        knows_all: Callable[[], bool],
+        changes: Sized,
+    ) -> None:
+        """Create the guard; `changes` has the unapplied commands that `may_change_routing`."""
+        self._changes = changes
+        self.cleared = 0
+        self.leadership: LeadershipCheck | None = None
+        self._routings = routings
+        self._machine = machine
+        refusal = partial(_refusal, machine, command, routings)
+        self._unless_duplicate = UnlessDuplicate(command, refusal, machine, knows_all=knows_all)
+
+    def check(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
+        """Check the routings against the state and `ahead`, the numbered commands in flight."""
+        if outdated_topic(self._machine, self._routings) is not None:
+            return self._unless_duplicate.check(ahead)
+        for _, command in ahead if self._changes else ():
+            if may_change_routing(command) and affects(command, self._routings):
+                return Verdict.WAIT
+        return Verdict.HOLDS
+
+
+def _refusal(machine: StateMachine, command: Command, routings: Routings) -> Refused:
+    """Return the refusal of a command whose routing is outdated, and that is not a duplicate."""
+    # PartitionRequired tells a producer that no attempt of its batch was stored.
+    if isinstance(refusal := machine.duplicate_of(command), Refused):
+        if isinstance(command, AppendBatch) and "first_offset" in refusal.facts:
+            partition = topic_partition_name(*split_partition(command.stream))
+            refusal.facts.setdefault("stream", partition)
+        return refusal
+    topic = outdated_topic(machine, routings)
+    assert topic is not None
+    return partition_required(topic, partition_count(machine.streams, topic), _ADVICE)

@@ -1,0 +1,63 @@
+"""Tombstones wait for consumer groups, and a group that misses one is marked.
+
+A tombstone expires `delete.retention.ms` after the pass that removed the values it deletes. The
+leader keeps it for up to `TOMBSTONE_WAIT_MS` longer while a group that may know such a value has
+not read it. If it is removed after all, apply marks that group's position (`Position.missed`), and
+the group gets no lease until it accepts the loss, or is moved to the start or past the gap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from ..model.patterns import compile_patterns, is_global_order
+from .groups import GroupTable, first_unread
+from .positions import MissedTombstones, Position, Row
+from .stream import TOMBSTONE_WAIT_MS, Stream
+
+
+def removable_below(stream: Stream, groups: GroupTable, now_ms: int) -> int:
+    """Return the offset below which a pass may remove tombstones, at log time `now_ms`."""
+    expired = stream.tombstones_below(now_ms)
+    overdue = stream.tombstones_below(now_ms - TOMBSTONE_WAIT_MS)
+    if overdue == expired:
+        return expired
+    offsets = (_unread_from(stream, name, at) for _, name, at in _readers(stream, groups, now_ms))
+    return max(overdue, min(expired, min(offsets, default=expired)))
+
+
+def record_removal(
+    stream: Stream, groups: GroupTable, offset: int, index: int, now_ms: int
+) -> None:
+    """Record that tombstones are removed, up to the one at `offset` and Raft index `index`."""
+    stream.lost_tombstones_end = max(stream.lost_tombstones_end, offset + 1)
+    # A group that started later has missed nothing: the deleted values were gone by then.
+    started_by = groups.now(now_ms) - TOMBSTONE_WAIT_MS
+    for group, name, position in [*_readers(stream, groups, now_ms)]:
+        start = first_unread(name, position.offset or 0)
+        end = 1 + (index if is_global_order(name) else offset)
+        is_old = position.started_at is None or position.started_at <= started_by
+        if start < end and is_old and position.missed is None:
+            missed = MissedTombstones(stream.name, start, end)
+            groups.position_table.put(group, name, replace(position, missed=missed))
+
+
+def _readers(stream: Stream, groups: GroupTable, now_ms: int) -> Iterator[Row]:
+    """Yield the positions, also on patterns, whose groups may have read some of the stream."""
+    table, since_ms = groups.position_table, groups.since_ms(now_ms)
+    patterns = (name for name in table.patterns if compile_patterns(name[1:]).match(stream.name))
+    for name in stream.name, *patterns:
+        for group, position in table.copy_of(name).items():
+            if position.offset or (position.lease and groups.left_ms(position.lease, since_ms)):
+                yield group, name, position
+
+
+def _unread_from(stream: Stream, name: str, position: Position) -> int:
+    """Return the position's offset in the stream; for a pattern, the start of its segment."""
+    done = position.offset or 0
+    if not is_global_order(name):
+        return done
+    unread = (row.base_offset for row in stream.segments if row.last_index > done)
+    return next(unread, stream.next_offset)
