@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from itertools import count
 from typing import Any
@@ -93,7 +94,10 @@ async def test_large_batches_wait_for_one_round_of_the_decoder_at_most(node) -> 
         await reads.batches(reads.find("s"), 0, 1)
         await reads.decoder.run(HEAVY, lambda: None)
 
+    # With a second thread, any number of jobs could overtake one whose thread is not scheduled.
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     async with serve(node), busy_decoder(reads.decoder) as served, asyncio.timeout(DEADLINE_S):
+        assert reads.cached(reads.find("s"), 0, 1), "jobs would also overtake a read of the file"
         before = len(served)
         await asyncio.gather(*(decode() for _ in range(4)))
         assert len(served) - before <= ROUNDS_MAX * HOLDERS
