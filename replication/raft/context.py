@@ -22,6 +22,8 @@ class DiskState:
     """True below the reserve. The leader accepts appends only while a majority has space."""
     is_full: bool = False
     """True far below the reserve. The leader then sends entries only if no majority has space."""
+    is_critical: bool = False
+    """True if a full disk has space left only for the commands that free space."""
     entry_room_bytes: float = 0.0
     """The bytes of entries that this node still accepts while `is_full`."""
 

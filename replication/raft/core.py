@@ -378,11 +378,14 @@ class RaftCore:
         """Limit the rate at which a follower that is not needed for commits catches up."""
         self._context.catchup_bytes_per_s = bytes_per_s
 
-    def set_disk_state(self, *, is_short: bool, is_full: bool, entry_room_bytes: float) -> None:
+    def set_disk_state(
+        self, *, is_short: bool, is_full: bool, entry_room_bytes: float, is_critical: bool = False
+    ) -> None:
         """Record this node's free space; `DiskState` defines the arguments."""
         disk = self._context.disk
         disk.is_short = is_short
         disk.is_full = is_full
+        disk.is_critical = is_critical
         disk.entry_room_bytes = entry_room_bytes
 
     def set_unfit_peers(self, *, slow: set[str], unelectable: set[str]) -> None:
@@ -500,6 +503,10 @@ class RaftCore:
     def majority_has_room(self) -> bool:
         """Return whether a majority has disk space above its reserve. Leader only."""
         return self._leading().tracker.majority_has_room()
+
+    def needs_critical_disk(self) -> bool:
+        """Return whether a commit depends on a follower whose disk is critical. Leader only."""
+        return self._leading().tracker.needs_critical_disk()
 
     def successor(self, among: Collection[str] | None = None) -> str | None:
         """Return the id of the best follower to take over now, or None. Leader only."""

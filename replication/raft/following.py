@@ -198,6 +198,7 @@ class Follower:
             disk.is_short,
             disk.is_full,
             any(self.subscribers),
+            disk.is_critical,
         )
         is_sent = self._gate.post(node.id, reply)
         if is_sent:

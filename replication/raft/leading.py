@@ -244,6 +244,7 @@ class Replicator:
             self._advance(node, progress, reply, now)
         elif reply.sequence > progress.rewound_at:
             self._rewind(node, progress, reply)
+        progress.is_critical = reply.is_critical
         progress.is_full = reply.is_full
         progress.is_short = reply.is_short
         progress.has_subscribers = reply.has_subscribers

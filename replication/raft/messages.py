@@ -132,6 +132,8 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """True if the follower's disk is so full that it takes no entries."""
     has_subscribers: bool = False
     """True if readers wait for records on the follower."""
+    is_critical: bool = False
+    """True if the follower's disk has space left only for the commands that free space."""
 
 
 class CommitNotice(msgspec.Struct, frozen=True, array_like=True, tag=17):

@@ -68,6 +68,8 @@ class Progress:
     """True if the follower's disk is below its reserve."""
     is_full: bool = False
     """True if the follower's disk is full: it gets entries only while no majority has space."""
+    is_critical: bool = False
+    """True if the follower's disk has space left only for the commands that free space."""
     kept_up_at: float = float("-inf")
     """Time at which the follower last acknowledged new entries, or the whole log."""
     sent_at: float = float("-inf")
@@ -159,6 +161,12 @@ class Tracker:
         connected = [self.progress[node] for node in self._roster.voters & self._roster.connected]
         absent = [self.progress[node] for node in self._roster.voters - self._roster.connected]
         return majority_has_room(connected, absent, is_leader_short=self._context.disk.is_short)
+
+    def needs_critical_disk(self) -> bool:
+        """Return whether a commit depends on a follower whose disk is critical."""
+        connected = [self.progress[node] for node in self._roster.voters & self._roster.connected]
+        critical = sum(progress.is_critical for progress in connected)
+        return critical > 0 and not self._roster.is_quorum(1 + len(connected) - critical)
 
     def all_have(self, index: int) -> bool:
         """Return whether every other member has acknowledged the log up to `index`."""

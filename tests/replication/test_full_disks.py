@@ -157,14 +157,18 @@ async def test_a_refusal_names_the_full_disks_before_their_periodic_reports(
     await until(lambda: not short(), "the status to name no disk")
 
 
+@pytest.mark.parametrize("full", ["all", "followers", "the only running follower"])
 async def test_other_commands_leave_space_reserved_for_a_deletion(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, full: str
 ) -> None:
     monkeypatch.setattr(LIMITS, "wal_retain_bytes", 1 << 30)  # so the log only grows
     await load(cluster, "s", 4)
-    fill(cluster)
-    await refuses_appends(cluster)
     leader = await cluster.leader()
+    followers = [name for name, node in cluster.running.items() if node is not leader]
+    if full == "the only running follower":
+        await cluster.stop(followers.pop())
+    fill(cluster, *(cluster.addresses if full == "all" else followers))
+    await refuses_appends(cluster)
     with pytest.raises(DiskFull, match="only commands that free space"):  # noqa: PT012
         for _ in range(1000):
             await leader.writes.create_stream("t", {"x": "x" * 20_000}, timeout_s=60)

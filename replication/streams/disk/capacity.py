@@ -5,7 +5,8 @@ twice, because a stream's file will hold them too. There are four thresholds:
 
     short      below the reserve     appends are refused while a majority or the leader is short
     full       below an eighth       a follower gets entries only if no majority has space
-    critical   below a 32nd          a leader takes only commands that free space; compaction waits
+    critical   below a 32nd          compaction waits; a leader that has or needs such a disk takes
+                                     only commands that free space
     the floor  `FLOOR_BYTES`         a full node takes no entry that would cross it
 
 A lack of inodes has the same effects: see `inodes.py`.
