@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import json
 import sys
-import time
 from collections.abc import AsyncIterator
 from types import FrameType
 from typing import Any
@@ -20,16 +18,15 @@ from cute_logger.node.frames.codec import FrameReader
 from cute_logger.node.requests.queries import ReadQuery
 from cute_logger.node.requests.reads import pages
 from cute_logger.replication.model.types import Append
-from cute_logger.replication.runtime import clock
+from cute_logger.replication.runtime import clock, runtime
 from cute_logger.storage.batches.record import Record, encode_records
+from support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 ALONE_MAX = 230
 TOGETHER_MAX = 40
 """Call limit on a single node, including its engine's iterations but not calls within asyncio."""
-DEADLINE_S = 30
-"""Time allowed for retries: on a busy machine, some appends take extra engine iterations."""
 RECORDS_PATH = "/v1/streams/orders/records"
 BY_HTTP_MAX = [
     (RECORDS_PATH, 1, 95),
@@ -76,14 +73,15 @@ async def _stopped_clocks(node) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize(("together", "calls_max"), [(1, ALONE_MAX), (100, TOGETHER_MAX)])
-async def test_an_append_takes_few_calls(node, together, calls_max) -> None:
+async def test_an_append_takes_few_calls(node, monkeypatch, together, calls_max) -> None:
+    # Any disk counts as fast: a flush that the loop does not wait for takes a further iteration.
+    monkeypatch.setattr(runtime, "QUICK_S", DEADLINE_S)
     await node.create("orders")
-    ends_at = time.monotonic() + DEADLINE_S
-    for first in itertools.count(0, together):
-        calls = await _count(node, range(first, first + together)) / together
-        if calls <= calls_max or time.monotonic() > ends_at:
-            break
-    assert calls <= calls_max
+    counts = [
+        await _count(node, range(first, first + together)) / together
+        for first in range(0, 20 * together, together)
+    ]
+    assert min(counts) <= calls_max, counts
 
 
 async def _count(node: Any, sequences: range) -> int:
