@@ -49,6 +49,7 @@ class Cause(Enum):
     SERVER_ERROR = "the server failed ({}): check its log or status page, or retry later"
     CERTIFICATE = "{}; name a private CA in AWS_CA_BUNDLE, or check AWS_ENDPOINT_URL"
     NO_CONNECTION = "{}; check AWS_ENDPOINT_URL, the network, and that the server is running"
+    CONNECTION_LOST = "the connection was lost ({}): check the network and any proxy, and try again"
     TIMEOUT = "{}; check the server, the network and any proxy"
     ABANDONED = "the request was abandoned, because the command is stopping"
     OTHER = "{}"
@@ -58,10 +59,10 @@ class Cause(Enum):
 
 
 REJECTED_KEY = frozenset({Cause.UNKNOWN_KEY, Cause.WRONG_SIGNATURE, Cause.EXPIRED_KEY})
-FILE_FAULTS = frozenset({Cause.DENIED, Cause.COLD, Cause.SERVER_ERROR, Cause.OTHER})
-"""Causes of a failed read that may lie in the file."""
-OUTAGES = frozenset({Cause.THROTTLED, Cause.UNAVAILABLE, Cause.NO_CONNECTION})
+OUTAGES = frozenset({Cause.THROTTLED, Cause.UNAVAILABLE, Cause.SERVER_ERROR})
 """Causes that lie in the file if they persist while listings work: MinIO reports a lost one so."""
+FILE_FAULTS = OUTAGES | {Cause.DENIED, Cause.COLD, Cause.OTHER}
+"""Causes of a failed read that may lie in the file."""
 
 _NAMES = {
     Cause.UNKNOWN_KEY: ("InvalidAccessKeyId", "InvalidSecurity", "Unauthorized"),
@@ -90,6 +91,15 @@ _NAMES = {
         "ConnectTimeoutError",
         "EndpointConnectionError",
         "ProxyConnectionError",
+    ),
+    Cause.CONNECTION_LOST: (
+        "BrokenPipeError",
+        "ClientConnectionError",
+        "ClientPayloadError",
+        "ConnectionAbortedError",
+        "ConnectionResetError",
+        "EOFError",
+        "IncompleteReadError",
         "ResponseStreamingError",
     ),
     Cause.TIMEOUT: ("RequestTimeout", "ReadTimeoutError", "Stalled", "TimeoutError"),

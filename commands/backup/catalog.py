@@ -50,6 +50,7 @@ from .location import (
     IN_FLIGHT_MAX,
     PART_BYTES,
     BackupLocation,
+    BrokenDownload,
     UnreachableLocation,
     UnreadableFile,
     read_ahead,
@@ -164,7 +165,8 @@ def digest(data: bytes) -> str:
 def read_checked(location: BackupLocation, name: str) -> bytes:
     """Return the bytes of a file. Raises BadBackup if they are not what was written.
 
-    A damaged or unreadable file is marked, so that the next backup writes it again.
+    A damaged or unreadable file is marked, so that the next backup writes it again. A download
+    that breaks off raises BrokenDownload instead, and marks nothing.
     """
     try:
         data = location.read(name)
@@ -172,6 +174,8 @@ def read_checked(location: BackupLocation, name: str) -> bytes:
         raise BadBackup(f"{location.url}/{name} is missing") from None
     except UnreadableFile as error:
         fault = f"cannot be read: {error}"
+        if error.is_transient:
+            fault += " (the server may be at fault, so try again first)"
     else:
         if has_digest(name, data):
             return data
@@ -188,6 +192,8 @@ def _read_in_parts(location: BackupLocation, name: str) -> Iterator[bytes]:
             hasher.update(part)
             size += len(part)
             yield part
+    except BrokenDownload:
+        raise
     except OSError, UnreachableLocation:
         # Only a plain read distinguishes a faulty file from a faulty location.
         rest = read_checked(location, name)[size:]

@@ -81,20 +81,24 @@ class Watchdog:
         self.caller_retries = caller_retries
         self._warn = warn
         self._warn_at = 0.0
-        self._is_cancelled = False
+        self._cancelled = threading.Event()
 
     def cancel(self) -> None:
         """Make the calls in flight, and all later ones, raise Abandoned."""
-        self._is_cancelled = True
+        self._cancelled.set()
 
-    def report_retry(self, stall: Stalled) -> None:
+    def report_retry(self, reason: Stalled | str) -> None:
         if time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + WARNING_S
-            self._warn(f"a request to the location {stall}; retrying")
+            self._warn(f"a request to the location {reason}; retrying")
+
+    def pause(self, seconds: float) -> None:
+        """Wait before a retry, unless the calls are cancelled."""
+        self._cancelled.wait(seconds)
 
     def run[T](self, function: Callable[[], T], limit_s: float, hidden_bytes: int = 0) -> T:
         """Return the function's result. Raises its errors, Stalled and Abandoned."""
-        if self._is_cancelled:
+        if self._cancelled.is_set():
             raise Abandoned
         call = Call(self)
         call.hidden_bytes = hidden_bytes
@@ -116,7 +120,7 @@ class Watchdog:
         return result.result()
 
     def _check(self, call: Call, limit_s: float) -> None:
-        if self._is_cancelled:
+        if self._cancelled.is_set():
             raise Abandoned
         transfer_s = call.hidden_bytes / SLOWEST_BYTES_PER_S
         if self.is_shutdown:

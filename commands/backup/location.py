@@ -53,6 +53,17 @@ PART_BYTES = 8 << 20
 _FILE_READ_BYTES = 256 << 10
 LISTING_S = 10.0
 """Time for which a listing tells that a file whose read was denied exists."""
+DOWNLOAD_PAUSES_S = (1.0, 2.0, 4.0, 8.0, 15.0, 15.0)
+"""Pauses before a download that broke off is repeated. s3fs gives up on it within 2 s each time."""
+_MOUNT_ERRORS = (
+    errno.ECONNABORTED,
+    errno.ECONNRESET,
+    errno.EHOSTDOWN,
+    errno.EHOSTUNREACH,
+    errno.ENOTCONN,
+    errno.ETIMEDOUT,
+)
+"""Errors of a mounted folder that has lost the connection to its server."""
 _COLD = ("GLACIER", "DEEP_ARCHIVE")
 """S3's storage classes whose objects cannot be read."""
 _MAKING_FOLDER = threading.Lock()
@@ -69,6 +80,10 @@ class UnreachableLocation(StorageError):
 
 class RejectedKey(UnreachableLocation):
     """The bucket rejects the credentials as unknown, wrong or expired."""
+
+
+class BrokenDownload(UnreachableLocation):
+    """The connection was lost during each download of a file, which says nothing about the file."""
 
 
 class UnreadableFile(StorageError):
@@ -111,7 +126,7 @@ class BackupLocation(Hashable, Protocol):
     def exists(self, name: str) -> bool: ...
 
     def read(self, name: str) -> bytes:
-        """Return a file's bytes. Raises FileNotFoundError, UnreadableFile."""
+        """Return a file's bytes. Raises FileNotFoundError, UnreadableFile, BrokenDownload."""
         ...
 
     def parts(self, name: str, size: int) -> Iterator[bytes]:
@@ -199,16 +214,26 @@ def _s3_options() -> tuple[dict[str, Any], bool]:
     import fsspec.config
 
     fsspec.get_filesystem_class("s3")  # its ImportError names the package to install
-    from .s3_session import IS_SUPPORTED, DeadlineSession
+    from .s3_session import IS_SUPPORTED, DeadlineSession, retry_options
 
-    configured = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
+    settings = fsspec.config.conf.get("s3", {})
+    configured = settings.get("config_kwargs", {})
     config = {"max_pool_connections": IN_FLIGHT_MAX} | configured  # the library's default is 10
-    if "AWS_RETRY_MODE" not in os.environ:  # botocore's default mode gives up within 0.15 s
-        config.setdefault("retries", {"mode": "legacy"})
+    config["retries"] = retry_options(configured.get("retries") or {}, settings.get("profile"))
     has_deadlines = IS_SUPPORTED and "http_session_cls" not in configured
     if has_deadlines:
         config["http_session_cls"] = DeadlineSession
     return {"config_kwargs": config}, has_deadlines
+
+
+def _failure_of(error: UnreachableLocation) -> BaseException:
+    """Return the storage library's error, if there was one."""
+    return error.__cause__ or error
+
+
+def _broken_download(url: str, name: str, error: BaseException) -> BrokenDownload:
+    reason = Cause.CONNECTION_LOST.describe(error)
+    return BrokenDownload(f"cannot download {url}/{name}: {reason}")
 
 
 def _without_password(url: str) -> str:
@@ -265,6 +290,8 @@ class Folder:
         except OSError as error:
             if isinstance(error, FileNotFoundError) or error.errno in (errno.EMFILE, errno.ENFILE):
                 raise
+            if error.errno in _MOUNT_ERRORS:
+                raise _broken_download(self.url, name, error) from error
             raise UnreadableFile(error.strerror) from error
 
     def parts(self, name: str, size: int) -> Iterator[bytes]:
@@ -428,9 +455,9 @@ class ObjectStorage:
         try:
             return self._get(name)
         except UnreachableLocation as error:
-            failure = error.__cause__ or error
+            failure = _failure_of(error)
             cause = cause_of(failure)
-            if cause not in FILE_FAULTS | OUTAGES:
+            if cause not in FILE_FAULTS | {Cause.NO_CONNECTION}:
                 raise
             # S3 reports a missing file as access denied, unless the caller may list the bucket.
             listed_at, names = self._listed
@@ -440,22 +467,49 @@ class ObjectStorage:
                 if name not in self._find(name):
                     raise FileNotFoundError(name) from None
                 # Another process may have created the file since, or the outage may have ended.
-                if is_denied or cause in OUTAGES:
-                    with suppress(UnreachableLocation):
-                        return self._get(name)
+                if is_denied or cause in OUTAGES | {Cause.NO_CONNECTION}:
+                    return self._get_listed(name)
             raise UnreadableFile(error_text(failure)) from error
+
+    def _get_listed(self, name: str) -> bytes:
+        """Read a file again that the server has just listed; only a response can blame the file."""
+        try:
+            return self._get(name)
+        except UnreachableLocation as error:
+            failure = _failure_of(error)
+            if cause_of(failure) is Cause.NO_CONNECTION:
+                raise _broken_download(self.url, name, failure) from failure
+            if cause_of(failure) in FILE_FAULTS:
+                raise UnreadableFile(error_text(failure)) from error
+            raise
 
     def _get(self, name: str) -> bytes:
         with self._translate_errors():
             # Without `start`, s3fs first asks for the size, in a request of its own.
-            data: bytes = self._call("cat_file", f"{self._root}/{name}", start=0)
-        return data
+            return self._download(name, 0, None)
+
+    def _download(self, name: str, start: int, end: int | None) -> bytes:
+        """Return a range of a file. Raises BrokenDownload, and the library's other errors."""
+        pauses = iter(DOWNLOAD_PAUSES_S)
+        while True:
+            try:
+                data: bytes = self._call("cat_file", f"{self._root}/{name}", start=start, end=end)
+            except Exception as error:
+                if cause_of(error) is not Cause.CONNECTION_LOST:
+                    raise
+                pause_s = next(pauses, None)
+                if pause_s is None or self._watchdog.is_shutdown:
+                    raise _broken_download(self.url, name, error) from error
+            else:
+                return data
+            self._watchdog.report_retry("lost its connection")
+            self._watchdog.pause(pause_s)
 
     def _get_small(self, name: str, size: int) -> bytes | None:
         """Read a file with one request; return None if that leaves its content in doubt."""
         with self._translate_errors():
             try:
-                data: bytes = self._call("cat_file", f"{self._root}/{name}", start=0, end=size + 1)
+                data = self._download(name, 0, size + 1)
             except OSError as error:
                 # S3 may deny a missing file (see `read`), and refuses any range of an empty one.
                 if isinstance(error, PermissionError) or error_code(error) == "InvalidRange":
@@ -469,12 +523,10 @@ class ObjectStorage:
             return
         if not self.exists(name):
             raise FileNotFoundError(name)
-        path = f"{self._root}/{name}"
         with self._translate_errors():
-            stored_size = self._call("size", path)
+            stored_size = self._call("size", f"{self._root}/{name}")
             for start in range(0, stored_size, PART_BYTES):
-                end = min(start + PART_BYTES, stored_size)
-                yield self._call("cat_file", path, start=start, end=end)
+                yield self._download(name, start, min(start + PART_BYTES, stored_size))
 
     def write(self, name: str, data: bytes) -> None:
         self._put(name, lambda system, path: system.pipe_file(path, data), len(data))

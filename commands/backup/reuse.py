@@ -8,7 +8,6 @@ And the location must still return it, which is checked for a share of the piece
 from __future__ import annotations
 
 from collections.abc import Collection
-from functools import partial
 from zlib import crc32
 
 from cute_logger.storage.segments.names import SegmentName
@@ -22,7 +21,7 @@ from .catalog import (
     is_complete,
     load_manifest,
 )
-from .location import BackupLocation, UnreadableFile, read_ahead
+from .location import BackupLocation, BrokenDownload, UnreadableFile, read_ahead
 
 SMALL_BYTES = 1 << 20
 """Size below which a piece is sent again together with what follows, once that is as large. A
@@ -50,6 +49,8 @@ class StoredPieces:
         self.of_previous = set[str]()
         """The pieces that the previous backup names; none if its manifest is damaged."""
         self.previous_damage: BadBackup | None = None
+        self.broken_downloads = dict[str, BrokenDownload]()
+        """The pieces that could not be read back, because the connection was lost."""
         if previous is not None:
             try:
                 self.of_previous = set(load_manifest(location, previous).pieces)
@@ -91,7 +92,7 @@ class StoredPieces:
         """Read back the share of backup `number`, and the marked pieces; return the damaged ones.
 
         Damage is seldom alone, so any leads to reading all of `reused`, and so does `is_suspect`.
-        Blocks.
+        Blocks, and adds to `broken_downloads`.
         """
         sizes = {name: self.pieces[name].size for name in reused}
         cost, rotation = sum(sizes.values()) + len(sizes) * _REQUEST_BYTES, 1
@@ -115,12 +116,19 @@ class StoredPieces:
 
     def _read_back(self, names: set[str], sizes: dict[str, int]) -> set[str]:
         ordered = sorted(names)
-        results = read_ahead(partial(is_intact, self._location), ordered, sizes.__getitem__)
-        return {name for name, is_good in zip(ordered, results, strict=True) if not is_good}
+        results = read_ahead(self._is_damaged, ordered, sizes.__getitem__)
+        return {name for name, is_damaged in zip(ordered, results, strict=True) if is_damaged}
+
+    def _is_damaged(self, name: str) -> bool:
+        try:
+            return not is_intact(self._location, name)
+        except BrokenDownload as error:
+            self.broken_downloads[name] = error
+            return False
 
 
 def is_intact(location: BackupLocation, name: str) -> bool:
-    """Return whether the location returns the bytes that were written as `name`."""
+    """Return whether the location returns the bytes written as `name`. Raises BrokenDownload."""
     try:
         return has_digest(name, location.read(name))
     except FileNotFoundError, UnreadableFile:

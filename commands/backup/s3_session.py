@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+import os
+import re
 import time
 from io import BytesIO
 from typing import Any, Self
@@ -17,21 +19,42 @@ from typing import Any, Self
 from aiobotocore.config import AioConfig
 from aiobotocore.httpsession import AIOHTTPSession
 from aiohttp.payload import Payload
-from botocore.exceptions import ReadTimeoutError
+from botocore.exceptions import BotoCoreError, ReadTimeoutError
+from botocore.session import Session
 
 from ..platforms.sockets import unacknowledged_bytes
 from .deadlines import POLL_S, SLOWEST_BYTES_PER_S, Abandoned, Call, Stalled, current_call
 
 IS_SUPPORTED = "http_session_cls" in inspect.signature(AioConfig).parameters
 """False for the oldest versions of aiobotocore that s3fs accepts."""
+ATTEMPTS = 6
+"""Attempts in botocore's retry mode `legacy`, which pauses for random times of up to 1, 2, 4, 8 and
+16 s. With its own five, one request in 1,500 would give up within a second."""
 TIMEOUTS_MAX = 125
-"""Stalled time after which a request fails, in read timeouts: s3fs tries a download that often."""
+"""Stalled time after which a request fails, in read timeouts."""
 UPLOAD_TIMEOUTS_MAX = 31
 """The same for an upload, which waits for 1, 2, 4, 8 and 16."""
 RETRIED_TIMEOUTS_MAX = 7
 """The same if the caller retries. Long limits would delay its recovery after an outage."""
 _DEFAULT_READ_S = 15.0
 _CHUNK_BYTES = 256 << 10
+_CONTENT_RANGE = re.compile(r"bytes ([0-9]+)-([0-9]+)/")
+
+
+def retry_options(chosen: dict[str, Any], profile: str | None) -> dict[str, Any]:
+    """Return botocore's option `retries`: `chosen`, and patient defaults where the user has none.
+
+    The default mode of botocore gives up within 0.15 s. The option overrides variables and files.
+    """
+    try:
+        in_file = Session(profile=profile).get_scoped_config()
+    except BotoCoreError:  # a missing profile or a bad file, which each request reports
+        in_file = {}
+    if "mode" in chosen or "retry_mode" in in_file or "AWS_RETRY_MODE" in os.environ:
+        return dict(chosen)
+    if "max_attempts" in chosen or "max_attempts" in in_file or "AWS_MAX_ATTEMPTS" in os.environ:
+        return {"mode": "legacy"} | chosen
+    return {"mode": "legacy", "total_max_attempts": ATTEMPTS} | chosen
 
 
 class _WatchedBody(Payload):
@@ -79,6 +102,14 @@ class _WatchedBody(Payload):
             self._transport.abort()
 
 
+def _supply_length(response: Any) -> None:
+    """Give a range the length that a proxy has removed; botocore then notices a missing end."""
+    headers = response.headers
+    found = _CONTENT_RANGE.match(headers.get("content-range", ""))
+    if found and "content-length" not in headers:
+        headers["content-length"] = str(int(found[2]) - int(found[1]) + 1)
+
+
 def _timeouts_max(call: Call, *, is_upload: bool) -> int:
     if call.watchdog.caller_retries:
         return RETRIED_TIMEOUTS_MAX
@@ -120,6 +151,7 @@ class DeadlineSession(AIOHTTPSession):  # type: ignore[misc]
                     response = await self._upload(request, call, limit_s)
             else:
                 response = await super().send(request)
+                _supply_length(response)
         except ReadTimeoutError:
             call.stalled_s += limit_s
             may_be_moving = limit_s < call.hidden_bytes / SLOWEST_BYTES_PER_S

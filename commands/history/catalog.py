@@ -29,7 +29,7 @@ import xxhash
 from cute_logger.common.moments import looks_like_seconds
 from cute_logger.storage.errors import StorageError
 
-from ..backup.location import BackupLocation, UnreadableFile, read_ahead
+from ..backup.location import BackupLocation, BrokenDownload, UnreadableFile, read_ahead
 
 COMMITS = "_history/commits"
 STAGED = "_history/staged"
@@ -322,7 +322,8 @@ class Catalog:
         commit = msgspec.structs.replace(commit, newest=commit.running_maximum(previous))
         if not commit.number % BUNDLE_COMMITS:
             numbers = range(commit.number - BUNDLE_COMMITS + 1, commit.number)
-            with suppress(HistoryError, UnreadableFile):  # a reader then requests each
+            # Without the bundle, a reader requests each commit.
+            with suppress(HistoryError, UnreadableFile, BrokenDownload):
                 earlier = [*filter(None, read_ahead(self.commit, numbers, lambda _: 0))]
                 if sum(len(each.files) for each in earlier) <= _BUNDLE_FILES_MAX:
                     return msgspec.structs.replace(commit, bundled=earlier)

@@ -1,4 +1,4 @@
-"""A proxy on loopback that stalls, throttles or refuses the requests to an S3 server."""
+"""A proxy on loopback that stalls, throttles, cuts or refuses the requests to an S3 server."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ import os
 import re
 import socket
 import ssl
+import struct
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from math import inf
 from threading import Thread
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 from urllib.parse import urlsplit
 from urllib.request import Request, urlopen
 
@@ -37,6 +38,19 @@ class Stall(Enum):
     """In the response's body."""
 
 
+class Cut(Enum):
+    """The way in which a connection ends before its response does."""
+
+    UNANSWERED = auto()
+    """Before the response."""
+    CLOSED = auto()
+    """After the body's first byte."""
+    RESET = auto()
+    """The same, with a TCP reset."""
+    WITHOUT_LENGTH = auto()
+    """The same, in a response whose end only the end of the connection marks."""
+
+
 class Refusal(NamedTuple):
     status: int
     code: str
@@ -48,11 +62,14 @@ class Refusal(NamedTuple):
         return f"{head}\r\n\r\n{body if has_body else ''}".encode()
 
 
+Action: TypeAlias = Stall | Cut | Refusal
+
+
 @dataclass
 class Fault:
     pattern: str
     """A regular expression that is searched in a request's first line and headers."""
-    action: Stall | Refusal
+    action: Action
     times: float
     hits: int = 0
 
@@ -70,7 +87,7 @@ class BucketProxy:
         self._link = asyncio.Lock()
         self._tasks = set[asyncio.Task[None]]()
 
-    def inject(self, pattern: str, action: Stall | Refusal, times: float = inf) -> Fault:
+    def inject(self, pattern: str, action: Action, times: float = inf) -> Fault:
         self.faults.append(Fault(pattern, action, times))
         return self.faults[-1]
 
@@ -104,7 +121,7 @@ class BucketProxy:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _action_for(self, head: str) -> Stall | Refusal | None:
+    def _action_for(self, head: str) -> Action | None:
         self.requests.append(head.partition("\r\n")[0])
         for fault in self.faults:
             if fault.hits < fault.times and re.search(fault.pattern, head):
@@ -125,6 +142,9 @@ class BucketProxy:
         action: Callable[[], object],
     ) -> None:
         while data := await server.read(_CHUNK_BYTES):
+            if isinstance(cut := action(), Cut):
+                await _cut_response(cut, data, server, to_client)
+                return
             if action() is Stall.DOWNLOAD:
                 to_client.write(data[: data.index(b"\r\n\r\n") + 5])
                 return
@@ -135,7 +155,7 @@ class BucketProxy:
             to_client.close()
 
     async def _relay(self, client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
-        action: Stall | Refusal | None = None
+        action: Action | None = None
 
         async def relay_requests() -> None:
             nonlocal action
@@ -165,6 +185,22 @@ class BucketProxy:
             to_client.transport.abort()
             responses.cancel()
             await asyncio.gather(responses, return_exceptions=True)
+
+
+async def _cut_response(
+    cut: Cut, data: bytes, server: asyncio.StreamReader, to_client: asyncio.StreamWriter
+) -> None:
+    while not data.partition(b"\r\n\r\n")[2] and (more := await server.read(_CHUNK_BYTES)):
+        data += more
+    data = data[: data.index(b"\r\n\r\n") + 5]
+    if cut is Cut.WITHOUT_LENGTH:
+        data = re.sub(rb"(?i)content-length: \d+\r\n", b"", data)
+    if cut is not Cut.UNANSWERED:
+        to_client.write(data)
+    if cut is Cut.RESET:
+        without_linger = socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+        to_client.get_extra_info("socket").setsockopt(*without_linger)
+    to_client.close()
 
 
 @contextmanager
