@@ -115,6 +115,26 @@ def test_the_image_has_every_dependency() -> None:
     assert wanted <= set(re.findall(r"^([\w-]+)==", locked, re.MULTILINE))
 
 
+def test_the_image_has_the_versions_that_the_tests_run() -> None:
+    dockerfile = (ROOT / "deploy/docker/Dockerfile").read_text()
+    (python,) = set(re.findall(r"python:(3\.\d+)", dockerfile))
+    image = {
+        "python_version": python,
+        "python_full_version": f"{python}.0",
+        "sys_platform": "linux",
+        "platform_machine": "x86_64",
+    }
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]
+    tested = {
+        f"{pin.name}{pin.specifier}" for pin in pins if not pin.marker or pin.marker.evaluate(image)
+    }
+    locked = (ROOT / "deploy/docker/requirements.txt").read_text()
+    installed = set(re.findall(r"^[^\s#]\S*", locked, re.MULTILINE))
+    assert any(pin.startswith("botocore==") for pin in installed)
+    assert installed - tested == set(), "pin the image's versions again: see CONTRIBUTING.md"
+
+
 def test_constraints_pin_every_dependency_on_every_supported_python() -> None:
     """Parsing fails for a line that names an index."""
     lines = (ROOT / "constraints.txt").read_text().splitlines()
