@@ -230,8 +230,7 @@ class LogHandler(logging.Handler):
             return client._thread, client._client._log_producer(stream, config, settings)
 
         # Not `client.producer`: that is closed at exit, before the last hooks have logged.
-        producer = SyncProducer(create_producer)
-        client._producers.add(producer)
+        producer = SyncProducer(create_producer, client._producers)
         return _HandlerResources(client, producer, {})
 
     @property

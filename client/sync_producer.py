@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableSet
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -41,15 +41,21 @@ class SyncProducer:
     switch costs more than all the rest.
     """
 
-    def __init__(self, make: Callable[[], tuple[LoopThread, BatchingProducer]]) -> None:
-        """Create the producer by calling `make`.
+    def __init__(
+        self,
+        make: Callable[[], tuple[LoopThread, BatchingProducer]],
+        registry: MutableSet[SyncProducer],
+    ) -> None:
+        """Create the producer by calling `make`, and add it to the client's weak set `registry`.
 
         `make` is called again in a forked child; records buffered before the fork are sent by the
         parent.
         """
         self._make = make
+        self._registry = registry
         self._is_closed = False
         self.begin()
+        registry.add(self)
 
     def begin(self) -> None:
         """Start with an empty buffer; the client calls this in the child of a fork."""
@@ -79,6 +85,7 @@ class SyncProducer:
         """
         if self._producer._is_closed:  # its records have their outcomes, so the order is kept
             _, self._producer = self._make()
+        self._registry.add(self)
         self._producer._is_dropped = False
         self._close_when_dropped()
 
@@ -144,6 +151,8 @@ class SyncProducer:
     def _begin_batch(self) -> None:
         """Do the checks that would cost too much for every record."""
         notice_fork()
+        if self._producer._is_dropped:  # a `__del__` sends, and the client may close at once
+            self._registry.add(self)
         if not self._handed:
             self._handed_bytes = 0
         if self._producer._is_checked_at_exit:
@@ -269,7 +278,7 @@ class SyncProducer:
         """Flush, then accept nothing more. Raises the first failure that was never inspected."""
         notice_fork()
         self._is_closed = True
-        if self._thread.is_running:
+        if self._thread.is_running and not sys.is_finalizing():  # else it is flushed already
             self._thread.run(self._close())
 
     async def _close(self) -> None:

@@ -274,3 +274,47 @@ def test_parent_and_child_keep_working_after_fork(remote: ScriptedNode) -> None:
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         assert [next(tail).value, next(tail).value] == [b"child", b"child's producer"]
     assert remote.values[-1] == b"parent's, sent later"
+
+
+FINALIZER = """
+import gc
+log = Client([sys.argv[1]])
+class Session:
+    def __init__(self):
+        self.events, self.cycle = log.producer("s", linger_ms=60_000), self
+    def __del__(self):
+        {send}
+{before}
+Session()
+{after}
+"""
+
+
+@pytest.mark.parametrize("before", ["", "log.producer('s').flush()"])
+@pytest.mark.parametrize("after", ["gc.collect()", "gc.collect(); log.close()"])
+@pytest.mark.parametrize(
+    "send", ["self.events.send('last')", "self.events.flush(); self.events.send('last')"]
+)
+def test_record_from_a_finalizer_in_a_cycle_is_sent(
+    remote: ScriptedNode, send: str, before: str, after: str
+) -> None:
+    ended = run_script(FINALIZER.format(send=send, before=before, after=after), remote.url)
+    assert (remote.values, ended.stderr) == ([b"last"], "")
+
+
+@pytest.mark.parametrize("before", ["", "log.producer('s').flush()"])
+@pytest.mark.parametrize("send", ["self.events.send('last')", "self.events.send_many(['last'])"])
+def test_finalizer_that_runs_after_the_exit_hooks_gets_an_error(
+    remote: ScriptedNode, send: str, before: str
+) -> None:
+    ended = run_script(FINALIZER.format(send=send, before=before, after=""), remote.url)
+    assert not remote.values
+    assert "Session.__del__" in ended.stderr
+
+
+def test_finalizer_can_close_its_producer_after_the_exit_hooks(remote: ScriptedNode) -> None:
+    script = FINALIZER.format(
+        send="self.events.close()", before="log.producer('s').flush()", after=""
+    )
+    ended = run_script(script, remote.url)
+    assert (ended.returncode, ended.stderr) == (0, "")
