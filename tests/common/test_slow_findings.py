@@ -77,6 +77,11 @@ def test_throttling_is_a_note_with_the_limit_and_the_share() -> None:
     assert "CPU limit of 250m, and was throttled in 87% of the periods" in note.reason
 
 
+def test_throttling_by_an_invisible_limit_names_no_figure() -> None:
+    (note,) = assessed(n2=THROTTLED | {"cpu_limit_millicores": 0}).notes
+    assert "n2 reaches a CPU limit outside its container, and was throttled in 87%" in note.reason
+
+
 @pytest.mark.parametrize(
     "harmless",
     [{"cpu_throttled_percent": 9}, {"cpu_throttled_percent": None}, {"timer_delay_ms": 12}],

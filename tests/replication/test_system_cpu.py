@@ -15,6 +15,8 @@ from cute_logger.replication.engine.cpu_watch import CpuWatch
 from cute_logger.replication.engine.flush_times import HORIZONS_S
 from cute_logger.replication.engine.memory_watch import LIMIT_CHECK_S
 from cute_logger.replication.model.metrics import Counters, CpuLimit, Throttling
+from cute_logger.replication.runtime.control_groups import KernelFiles
+from cute_logger.replication.runtime.system_cpu import read_quota
 from support.waiting import until
 
 V2 = "30 24 0:26 / /cg rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n"
@@ -121,6 +123,8 @@ class Pod:
 
     def __init__(self, root: Path, patch: pytest.MonkeyPatch) -> None:
         self.root, self.now, self.cpu_s = root, 0.0, 0.0
+        self.stopped_us = dict.fromkeys(("pod", "pod/node"), 0)
+        self.local_us = 0
         self.totals = dict.fromkeys(("pod", "pod/node"), (9000, 8000))
         clock = SimpleNamespace(now=lambda: self.now, cpu_s=lambda: self.cpu_s)
         patch.setattr(cpu_watch, "clock", clock)
@@ -138,8 +142,15 @@ class Pod:
     def count(self, group: str, active: int, throttled: int) -> None:
         active, throttled = active + self.totals[group][0], throttled + self.totals[group][1]
         self.totals[group] = active, throttled
-        text = f"usage_usec 1\nnr_periods {active}\nnr_throttled {throttled}\nthrottled_usec 1"
-        write(self.root, {f"cg/{group}/cpu.stat": text})
+        text = f"usage_usec 1\nnr_periods {active}\nnr_throttled {throttled}\n"
+        write(self.root, {f"cg/{group}/cpu.stat": f"{text}throttled_usec {self.stopped_us[group]}"})
+
+    def stop(self, milliseconds: int, by: str | None = None) -> None:
+        """Count stopped time as Linux 6.6 does; without `by`, the quota's group is invisible."""
+        self.local_us += 1000 * milliseconds
+        if by is not None:
+            self.stopped_us[by] += 1000 * milliseconds
+        write(self.root, {"cg/pod/node/cpu.stat.local": f"throttled_usec {self.local_us}"})
 
     def run(
         self, seconds: int = 1, throttled: int = 0, cores: float = 0.25, group: str = "pod/node"
@@ -178,6 +189,69 @@ async def test_either_of_two_groups_with_the_same_limit_may_throttle(pod, group)
     pod.limit(QUARTER, "pod")
     pod.run(THROTTLING_WINDOW_S, group=group)
     assert pod.run(THROTTLING_WINDOW_S, throttled=6, group=group).throttled_share == 0.6
+
+
+async def test_a_larger_quota_of_an_ancestor_may_run_out_first(pod) -> None:
+    pod.limit("30000 100000", "pod")
+    pod.run(THROTTLING_WINDOW_S, group="pod")
+    limit = pod.run(THROTTLING_WINDOW_S, throttled=6, group="pod", cores=0.2)
+    assert (limit.cores, limit.throttled_share) == (0.25, 0.6)
+    assert limit.throttling[0].exhausted_s >= 1
+
+
+async def test_a_neighbor_that_uses_up_an_ancestors_quota_excuses_nothing(pod) -> None:
+    pod.limit("90000 100000", "pod")
+    for _ in range(THROTTLING_WINDOW_S):
+        pod.stop(800, by="pod")
+        limit = pod.run(throttled=10, group="pod", cores=0.2)
+    assert limit == CpuLimit(0.25, throttled_share=1.0)
+
+
+@pytest.mark.parametrize(("cores", "is_excused"), [(0.2, True), (0.02, False)])
+async def test_stops_by_an_invisible_quota_count_as_periods(pod, cores, is_excused) -> None:
+    for _ in range(THROTTLING_WINDOW_S):
+        pod.stop(600)
+        limit = pod.run(cores=cores)
+    assert (limit.throttled_share, pod.measures.cpu_throttled_periods) == (0.6, 90)
+    assert (limit.throttling[0].exhausted_s >= 1) == is_excused
+
+
+async def test_short_stops_add_up(pod) -> None:
+    for _ in range(10):
+        pod.stop(40)
+        pod.run()
+    assert pod.measures.cpu_throttled_periods == 4
+
+
+async def test_stops_on_many_processors_count_once_for_each_period(pod) -> None:
+    pod.stop(600, by="pod/node")
+    pod.run(throttled=2)
+    assert pod.measures.cpu_throttled_periods == 2
+    pod.stop(4000)
+    pod.run(2)
+    assert pod.measures.cpu_throttled_periods == 12
+
+
+async def test_a_stop_between_the_reads_of_two_files_is_not_counted_twice(pod) -> None:
+    pod.stop(1)
+    pod.stopped_us["pod/node"] += 90_000
+    pod.run(throttled=1)
+    pod.stop(90)
+    pod.run()
+    assert pod.measures.cpu_throttled_periods == 1
+
+
+async def test_an_invisible_quota_shows_without_a_visible_one_but_excuses_nothing(pod) -> None:
+    pod.limit("max 100000")
+    pod.stop(900)  # by the lifted limit
+    assert pod.run() == CpuLimit(math.inf)
+    pod.stop(500)
+    assert pod.run() == CpuLimit(math.inf, throttled_share=0.5)
+
+
+def test_version_1_counts_stops_in_nanoseconds(tmp_path: Path) -> None:
+    write(tmp_path, {"cpu.stat.local": "throttled_time 1500000000"})
+    assert read_quota([tmp_path], KernelFiles({})).stopped_s == 1.5
 
 
 async def test_a_new_limit_and_its_throttling_show_in_the_next_reading(pod, caplog) -> None:
