@@ -97,6 +97,7 @@ def test_closed_client_leaves_no_thread(remote: ScriptedNode) -> None:
     before = set(threading.enumerate())
     with Client([remote.url]) as log:
         log.produce("s", b"a")
+        until_blocking(lambda: remote.looks)  # closing would abandon the probe's resolver
     assert set(threading.enumerate()) <= before
 
 
