@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from ...client.arguments import checked_stream
 from ...client.errors import StreamExists, UnknownStream
 from ...client.internal import require_latest_state
+from ...node.removal_estimates import removes_more
 from ...node.stream_settings import (
     STREAM_SETTINGS,
     StreamConfigError,
@@ -30,7 +31,7 @@ from ...replication.state.settings import (
 )
 from .calls import Checks, Effort, Outcome, apply_each, map_concurrently
 from .losses import NO_LOSS, Loss, find_losses
-from .retention import affects_retention, estimate_removal, removes_more
+from .retention import affects_retention, estimate_removal
 from .selection import named_topics, required_topics
 from .state_streams import STATE_REASONS, find_state_kinds
 

@@ -103,6 +103,7 @@ ROUTES = table(
     row(f"PUT {STREAM}", rows.ALL_PARTITIONS, shows()),
     row(f"PATCH {STREAM}", rows.ALTERED, rows.NEEDS_TOPIC, {"config": {"retention.records": 77}}),
     row(f"DELETE {STREAM}", rows.is_deleted, rows.NEEDS_TOPIC),
+    row(f"POST {STREAM}/preview", rows.ALL_PARTITIONS, rows.NEEDS_TOPIC, {"config": {}}),
     row(f"GET {STREAM}/partitioner", rows.ALL_PARTITIONS, rows.NEEDS_TOPIC),
     row(f"POST {STREAM}/partitioner", rows.ALL_PARTITIONS, rows.NEEDS_TOPIC),
     row(f"POST {STREAM}/trim", REFUSED, rows.FIRST_TRIMMED, {"before": 1}, FIRST),
