@@ -12,7 +12,7 @@ from cute_logger.common.moments import END_MS
 from support.command import cute_here
 
 from ..model import Content, Difference, Partition, expect, require
-from ..run import Run, operation
+from ..run import Run, eventually, operation
 
 
 async def _cute(run: Run, *words: str, code: int = 0) -> Any:
@@ -166,6 +166,26 @@ async def alter_and_declare(run: Run) -> None:
     await _cute(run, *declare)
     await _cute(run, *declare, "--dry-run")
     first.config["compression.type"] = "none"
+
+
+@operation(weight=0.3)
+async def preview_settings(run: Run) -> None:
+    """Preview a limit of one record, which must remove nothing yet."""
+    name = f"previewed-{len(run.model.history)}"
+    await run.create(name, {}, partitions=2)
+    partitions = run.model.topic(name)
+    await run.append(partitions[1], [Content(b"key", b"value")] * 3)
+    url = f"{run.cluster.url(run.node())}/v1/streams/{name}/preview"
+    previews = []
+
+    async def send() -> None:
+        async with run.http.post(url, json={"config": {"retention.records": 1}}) as response:
+            previews.append(await response.json(content_type=None))
+        require(not previews[-1].get("retryable"), f"the preview of {name}: {previews[-1]}")
+
+    await eventually(send)
+    require("removals" in previews[-1], f"the preview of {name}: {previews[-1]}")
+    expect("the previewed offsets", [each["before"] for each in previews[-1]["removals"]], [0, 2])
 
 
 @operation(is_retried=True)
