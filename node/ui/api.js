@@ -1,5 +1,5 @@
-// Requests to the cluster. The node that served this page is tried first; when it does not respond,
-// another node is used for a while.
+// Requests to the cluster. A read tries the node that served this page first; when that does not respond,
+// another node is used for a while. A write cannot be repeated, so it goes to the node that served the last read.
 
 import { refresh, store } from "./store.js";
 
@@ -12,12 +12,15 @@ const RANGES_LEVEL = 10;
 /** The routes that take `consistency`. */
 const READS = /^v1\/(streams|log|groups|group-notes|indexes|dead-letters|tokens)\b/;
 const TOKEN = "cute-token";
+/** A browser resolves such a part of a path, so the request would go to another route. */
+const DOT_SEGMENT = /^[^?]*\/(\.\.?)(?=[/?]|$)/;
 const FIRST_PARTITION = /(\/streams\/[^/?]+|[?&](?:stream|origin)=[^&]+)%400(?=[/?&]|$)/g;
 
 /** The node that served this page, addresses of the others, and when each last failed to respond. */
 let home = null;
 let others = [];
 const silentSince = new Map();
+let servedLastRead = HOME;
 let homeVersion = null;
 /** Addresses of the nodes that run another release, whose CORS rules may refuse newer headers. */
 let ofOtherRelease = [];
@@ -38,6 +41,17 @@ export const mayBeStale = store(false);
 
 /** Whether requests are refused for lack of a valid token. */
 export const locked = store(false);
+
+/**
+ * The use of one token. Its `signal` aborts all requests when the token changes, and each module that keeps
+ * responses outside a component subscribes, to drop them.
+ */
+export const session = store(newSession(1));
+
+function newSession(number) {
+  const ended = new AbortController();
+  return { number, token: sessionStorage.getItem(TOKEN), signal: ended.signal, end: () => ended.abort() };
+}
 
 export class Problem extends Error {
   constructor(facts) {
@@ -71,23 +85,35 @@ export function isAway() {
 }
 
 /** The address of a file of the page, on a node that answers. */
-export const fileAt = (path) => inOrder()[0] + path;
+export const fileAt = (path) => answering() + path;
 
 export function hasToken() {
-  return sessionStorage.getItem(TOKEN) !== null;
+  return session.get().token !== null;
 }
 
 export function authorization() {
-  const token = sessionStorage.getItem(TOKEN);
+  const { token } = session.get();
   return token ? { Authorization: `Bearer ${token}` } : {};
 }
 
 export function useToken(token) {
   if (token) sessionStorage.setItem(TOKEN, token);
   else sessionStorage.removeItem(TOKEN);
-  locked.set(!token && locked.get());
+  beginSession();
+}
+
+function beginSession() {
+  const { number, end } = session.get();
+  end();
+  session.set(newSession(number + 1));
+  locked.set(!hasToken() && locked.get());
   refresh();
 }
+
+// The browser's history can restore this page after a later page of the tab has changed the token.
+addEventListener("pageshow", () => {
+  if (sessionStorage.getItem(TOKEN) !== session.get().token) beginSession();
+});
 
 /** Read: any node may answer. */
 export async function get(path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
@@ -133,11 +159,22 @@ export function parseExactly(text) {
  * With `streamId`, a deletion or trim affects no other stream of the same name.
  * An append has a producer's sequence or an `idempotencyKey`, and refuses `Cute-Attempt`.
  */
-export async function send(method, path, body, { streamId, isAppend, idempotencyKey } = {}) {
+export async function send(method, path, body, options) {
+  const response = await write(method, path, body, options);
+  return response.status === 204 ? null : response.json();
+}
+
+/** Create the stream or index `name`. A node also accepts this if it exists with the same definition. */
+export async function create(name, path, body) {
+  const response = await write("PUT", path, body);
+  if (response.status !== 201) throw new Problem({ title: `${name} exists already`, detail: "Nothing was changed." });
+}
+
+async function write(method, path, body, { streamId, isAppend, idempotencyKey } = {}) {
   const headers = {};
   if (streamId) headers["Cute-If-Stream-Id"] = streamId;
   if (idempotencyKey) headers["Idempotency-Key"] = idempotencyKey;
-  const [base] = inOrder();
+  const base = answering();
   let response;
   try {
     response = await (isAppend ? ask : askAsAttempt)(base, path, {
@@ -154,7 +191,7 @@ export async function send(method, path, body, { streamId, isAppend, idempotency
     });
   }
   refresh();
-  return response.status === 204 ? null : response.json();
+  return response;
 }
 
 /** Send a write so that it takes effect once, even if the browser or a proxy repeats it. */
@@ -213,7 +250,9 @@ async function fromAny(path, options) {
   let last;
   for (const base of inOrder()) {
     try {
-      return await ask(base, path, options);
+      const response = await ask(base, path, options);
+      servedLastRead = base;
+      return response;
     } catch (error) {
       if (!(error instanceof Unreachable) && error.code !== "not_ready") throw error;
       if (options.signal?.aborted) throw error;
@@ -231,18 +270,24 @@ function inOrder() {
   return [...fresh, ...all.filter((base) => !fresh.includes(base))];
 }
 
+/** Return the node that served the last read; if that has failed since, one that has not. */
+const answering = () => [servedLastRead, ...inOrder()].find((base) => !silentSince.has(base)) ?? servedLastRead;
+
 async function ask(base, path, { method = "GET", headers = {}, body, signal, timeoutMs }) {
+  const [, dots] = path.match(DOT_SEGMENT) ?? [];
+  if (dots) throw new Problem({ status: 400, title: "Invalid name", detail: `A name cannot be "${dots}".` });
+  const ofSession = session.get().signal;
   const late = new AbortController();
   const timer = setTimeout(() => late.abort(), timeoutMs);
-  const give = () => late.abort();
-  signal?.addEventListener("abort", give);
+  const stop = AbortSignal.any([late.signal, ofSession, signal].filter(Boolean));
   if (body !== undefined) headers = { ...headers, "Content-Type": "application/json" };
   headers = { ...headers, ...authorization() };
   if (withoutFirstPartition.includes(base)) path = path.replace(FIRST_PARTITION, "$1");
   let response;
   try {
-    response = await fetch(base + path, { method, headers, body, signal: late.signal });
+    response = await fetch(base + path, { method, headers, body, signal: stop });
   } catch {
+    ofSession.throwIfAborted();
     if (!signal?.aborted) silentSince.set(base, performance.now());
     throw new Unreachable("No node responds");
   } finally {

@@ -5,6 +5,7 @@ import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import uPlot from "./vendor/uplot.js";
 
 const HEIGHT = 132;
+const POINT = 5;
 const LATELY = 3; // Nodes that were polled slightly later have slightly newer samples.
 const SHORTEST_S = 300;
 const WHOLE_S = [60, 120, 300, 600];
@@ -14,14 +15,20 @@ const STEP_S = 4; // Nodes measure every 2 s, each at its own moments.
  * A chart with its newest figures above it; under the pointer it shows those of that moment.
  *
  * `lines`: `{label, colour, samples, value}`, where `value` takes a sample. `format` writes a figure.
- * A line with `isOutdated` has no newest figure.
+ * A line with `isOutdated` has no newest figure. With `isSparse`, only moments with activity have a figure,
+ * so the newest one stays until there is another.
  */
-export function Chart({ title, lines, format }) {
+export function Chart({ title, lines, format, isSparse }) {
   const element = useRef();
   const plot = useRef();
   const [at, setAt] = useState(null);
   const data = align(lines);
   const isPointed = at != null && at < data[0].length;
+  const newestAt = lines.map((line, place) => {
+    const last = line.isOutdated ? -1 : data[place + 1].findLastIndex((each) => each != null);
+    return isSparse || isLately(last, data) ? last : -1;
+  });
+  const latest = Math.max(...newestAt);
   const labels = lines.map((line) => line.label).join();
 
   useEffect(() => {
@@ -51,11 +58,11 @@ export function Chart({ title, lines, format }) {
     <figcaption>
       <span class="label">${title}</span>
       ${isPointed && html`<span class="hint">${time(data[0][at] * 1000)}</span>`}
+      ${!isPointed && latest >= 0 && !isLately(latest, data) &&
+      html`<span class="hint">last at ${time(data[0][latest] * 1000)}</span>`}
       <span class="legend">
         ${lines.map((line, place) => {
-          const all = data[place + 1];
-          const newest = line.isOutdated ? null : all.slice(-LATELY).findLast((each) => each != null);
-          const value = isPointed ? all[at] : newest;
+          const value = data[place + 1][isPointed ? at : newestAt[place]];
           return html`<span>
             <i class="swatch ${line.colour}"></i>${line.label}${" "}
             <b>${value == null ? NOTHING : format(value)}</b>
@@ -66,6 +73,8 @@ export function Chart({ title, lines, format }) {
     <div ref=${element} aria-hidden="true"></div>
   </figure>`;
 }
+
+const isLately = (position, [moments]) => position >= moments.length - LATELY;
 
 /** Return times and each line's values at them, the largest within each step. */
 function align(lines) {
@@ -116,11 +125,18 @@ function options(width, lines, format, setAt) {
         stroke: colour(`--${line.colour}`),
         width: 1.5,
         spanGaps: false,
-        points: { show: false },
+        points: { show: false, filter: pointsAtGaps, size: POINT, fill: colour(`--${line.colour}`) },
         fill: lines.length === 1 ? colour(`--${line.colour}`, 0.08) : undefined,
       })),
     ],
   };
+}
+
+/** Return the positions of the values that are next to a gap: alone, they would have no line. */
+function pointsAtGaps(plot, series) {
+  const values = plot.data[series];
+  const isAtGap = (at) => values[at] != null && (values[at - 1] === null || values[at + 1] === null);
+  return [...values.keys()].filter(isAtGap);
 }
 
 const minute = (seconds) => time(seconds * 1000).slice(-8, -3);

@@ -33,6 +33,13 @@ export const textOf = (value) => (typeof value === "string" ? value : JSON.strin
 /** One of `LEVELS`, or "other". */
 export const levelOf = (value) => LEVEL_OF.get(textOf(value ?? null).trim().toLowerCase()) ?? "other";
 
+/** Return the term of a filter for a level of `least` or above in the field `name`, as a node's `level` has it. */
+export function levelTerm(name, least) {
+  const spellings = LEVELS.slice(LEVELS.indexOf(levelOf(least))).flatMap((level) => SPELLINGS[level].split(" "));
+  const cases = (word) => [word, word.toUpperCase(), word[0].toUpperCase() + word.slice(1)];
+  return termOf(name, spellings.flatMap((each) => (/\d/.test(each) ? Number(each) : cases(each))));
+}
+
 export const isScalar = (value) => value === null || typeof value !== "object" || value instanceof Number;
 
 const lines = new WeakMap();

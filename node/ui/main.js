@@ -1,7 +1,7 @@
 // The frame around all views, and which view is shown.
 
-import { HOME, hasToken, isAway, isOfFence, locked, mayBeStale, useToken } from "./api.js";
-import { live, told, watch } from "./live.js";
+import { HOME, hasToken, isAway, isOfFence, locked, mayBeStale, session, useToken } from "./api.js";
+import { NOT_LOADED, live, told, watch } from "./live.js";
 import { Dot, Field, Guarded, Runbook, Said } from "./parts.js";
 import { link, place } from "./router.js";
 import { useStore } from "./store.js";
@@ -29,12 +29,12 @@ const VIEWS = {
 };
 
 const ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone.replaceAll("_", " ");
-const SIGNED_OUT = { cluster: null, problem: null };
 
 function Page() {
   const { path, query } = useStore(place);
   const state = useStore(live);
   const isLocked = useStore(locked);
+  const { number } = useStore(session); // A new token gets new components.
   const main = useRef();
   const [section = "", name] = path;
   const [title, View] = VIEWS[section] ?? ["Not found", Nowhere];
@@ -46,15 +46,15 @@ function Page() {
   const Shown = section === "streams" && name !== undefined ? Stream : View;
   return html`
     <a class="skip" href="#main" onClick=${(event) => skipTo(event, main)}>Skip to the content</a>
-    <${Header} section=${section} state=${isLocked ? SIGNED_OUT : state} />
+    <${Header} section=${section} state=${isLocked ? NOT_LOADED : state} />
     <${Away} state=${state} />
     <${Stale} />
     <${Renewed} state=${state} />
     <main id="main" ref=${main} tabindex="-1">
       ${isLocked
-        ? html`<${SignIn} isFenced=${isOfFence(state.problem)} />`
+        ? html`<${SignIn} key=${number} state=${state} />`
         : html`<${Guarded}
-            key=${path.join("/")}
+            key=${[number, ...path].join("/")}
             draw=${() => html`<${Shown} path=${path.slice(1)} query=${query} />`}
           />`}
     </main>
@@ -137,14 +137,17 @@ function Renewed({ state: { cluster } }) {
   </div>`;
 }
 
-function SignIn({ isFenced }) {
+function SignIn({ state: { cluster, problem } }) {
+  const refusal = cluster // The token was accepted before.
+    ? "Your token was revoked or has expired. "
+    : "That token is unknown, was revoked, or has expired. ";
   const [token, setToken] = useState("");
   const submit = (event) => {
     event.preventDefault();
     useToken(token.trim());
   };
   return html`<form class="sign-in" onSubmit=${submit}>
-    ${isFenced
+    ${isOfFence(problem)
       ? html`<h1>This node is fenced</h1>
           <p>
             Another cluster has replaced this node's cluster, so it accepts only the root token.${" "}
@@ -152,7 +155,7 @@ function SignIn({ isFenced }) {
           </p>`
       : html`<h1>This cluster requires a token</h1>
           <p>
-            ${hasToken() ? "That token is unknown or has expired. " : ""}An administrator can
+            ${hasToken() && problem?.status === 401 ? refusal : ""}An administrator can
             create one with <code>cute token create NAME</code>. The token is kept only until you close
             this tab.
           </p>`}

@@ -1,6 +1,6 @@
 // Components shared by all views.
 
-import { Unreachable, fileAt } from "./api.js";
+import { Unreachable, fileAt, session } from "./api.js";
 import { ago, count, moment, rate, time } from "./format.js";
 import { store, useStore } from "./store.js";
 import { html, useEffect, useErrorBoundary, useReducer, useRef, useState } from "./vendor/preact.js";
@@ -69,9 +69,10 @@ export const Field = ({ label, hint, children }) =>
 /**
  * A table whose first cells name their rows. `columns`: `[heading, class]`.
  * With `isStacked`, a narrow screen shows each row as a list of the cells that have a `data-label`.
+ * With `isTight`, it fits more columns by wrapping them.
  */
-export const Table = ({ label, columns, isStacked, children }) =>
-  html`<div class="scroll ${isStacked ? "stacked" : ""}">
+export const Table = ({ label, columns, isStacked, isTight, children }) =>
+  html`<div class="scroll ${isStacked ? "stacked" : ""} ${isTight ? "tight" : ""}">
     <table aria-label=${label}>
       <thead>
         <tr>
@@ -147,9 +148,10 @@ export function Dialog({ title, verb, act, isDanger, isReady = true, isLocked, o
     if (!isReady || isSubmitted.current) return;
     isSubmitted.current = true;
     setState({ isBusy: true });
+    const { signal } = session.get();
     try {
       const done = await act();
-      if (!done) return;
+      if (!done || signal.aborted) return;
       say(done);
       onClose();
     } catch (problem) {
@@ -176,6 +178,7 @@ export function Dialog({ title, verb, act, isDanger, isReady = true, isLocked, o
 // ---- notifications
 
 const said = store(null);
+session.subscribe(() => said.set(null));
 
 export const say = (text) => said.set({ text });
 

@@ -1,5 +1,6 @@
 // Streams, and how fast they grow: the difference between two polls.
 
+import { session } from "./api.js";
 import { PERIOD_MS, getListing } from "./listings.js";
 import { usePolled } from "./store.js";
 
@@ -9,6 +10,7 @@ const GAP_MS = PERIOD_MS / 4;
 
 /** Earlier samples of each stream, by its id: it may have been deleted and recreated. */
 const looks = new Map();
+session.subscribe(() => looks.clear());
 
 /** A topic has the id of its first partition, but other samples. */
 const keyOf = (stream) => (stream.totals ? `${stream.id} totals` : stream.id);

@@ -1,11 +1,11 @@
 // Reading a stream or the global order: page by page, or as its records come.
 
-import { Problem, checksRanges, follow, get } from "./api.js";
+import { Problem, checksRanges, follow, get, post } from "./api.js";
 import { rest } from "./store.js";
-import { storedName, topicOf } from "./topics.js";
+import { isSamePartition, storedName, topicOf } from "./topics.js";
 import { useEffect, useRef, useState } from "./vendor/preact.js";
 import { mergeMismatches } from "./views/mismatches.js";
-import { searchByQuery, timeOf, withFilter } from "./views/query.js";
+import { estimateOf, filterOf, searchByQuery, timeOf, withFilter } from "./views/query.js";
 import { hasText, textsOf, withText } from "./views/text_search.js";
 
 const PAGE = 50;
@@ -16,6 +16,7 @@ const PAGES = 40; // Pages scanned for a match before the user must ask for more
 const FILLING_PAGES = 3; // Reads for one page of unfiltered records: each one stops before a large batch.
 const MERGED_MAX = 32; // Partitions that are read separately for a scan, at one request each.
 const KEPT = 300; // Records of a tail.
+const EXPIRY_MS = 5_000; // A live list is read anew at most this often, as records leave its range of time.
 const READABLE = 100; // Records a second; of more, only the newest are shown.
 
 export const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}`;
@@ -59,7 +60,11 @@ export function usePages(stream, asked) {
     return () => under.current.abort();
   }, [stream.id, JSON.stringify(asked)]);
   const { next, records } = state;
+  useEffect(() => {
+    if (records.length && records.every((record) => isRemoved(record, stream))) load([], null);
+  }, [stream.all.map((each) => each.log_start_offset).join()]);
   async function* pages(signal) {
+    if (stream.isWhole) return yield* inCommitOrder(stream, asked, signal);
     let page = { next: null };
     do {
       page = await look(stream, { ...asked, limit: BULK_PAGE }, page.next, signal);
@@ -68,6 +73,41 @@ export function usePages(stream, asked) {
   }
   const more = next == null ? null : () => load(records, next);
   return { ...state, mismatches, pages, more, isAscending: isAscending(asked) };
+}
+
+/** Whether a trim or retention has removed a listed record. */
+const isRemoved = ({ stream: name, offset }, stream) =>
+  offset < (name ? stream.all.find((each) => isSamePartition(each.name, name)) : stream)?.log_start_offset;
+
+/**
+ * Yield the pages of a search of a topic in commit order, which an import needs to leave each key its last value.
+ * The list on the page merges the partitions by timestamp instead, for which it can use their indexes.
+ */
+async function* inCommitOrder(topic, asked, signal) {
+  const { by, q, from, to, level } = asked;
+  const range = { time: { from: q }, query: { from, to } }[by];
+  const selection = { streams: topic.name, level, ...range, ...filterOf(asked), ...textsOf(asked) };
+  if (selection.q) await requireWholeIndexes(topic, selection.q, signal);
+  const order = isAscending(asked) ? "asc" : "desc";
+  const query = logQuery(selection, { order, limit: BULK_PAGE, max_bytes: SEARCH_BYTES });
+  for (;;) {
+    const page = await get(`v1/log?${query}`, { signal });
+    yield page.records.map(withoutIndex);
+    if (!page.more) return;
+    query.set(order === "asc" ? "after" : "until", page.next);
+    query.set("within", page.within ?? "");
+  }
+}
+
+/** In the global order, an index's name means nothing to a partition that lacks the index. */
+async function requireWholeIndexes(topic, q, signal) {
+  const ofNothing = { where: q, after: topic.all[0].high_watermark - 1, limit: 1 };
+  const [{ indexes }, { terms }] = await Promise.all([
+    get(`${pathOf(topic)}/indexes`, { signal }),
+    post(`${pathOf(topic.all[0])}/search`, ofNothing, { signal }),
+  ]);
+  const partial = indexes.find((index) => index.missing_in?.length && terms.flat().some((term) => term.name === index.name));
+  if (partial) throw new Problem({ detail: `The index ${partial.name} is missing in ${partial.missing_in[0]}. Create it again.` });
 }
 
 /** Whether a search lists the oldest record first. */
@@ -172,7 +212,7 @@ async function search(stream, asked, cursor, signal) {
 const byQuery = (stream, asked, cursor, signal) =>
   searchByQuery(pathOf(stream), asked, cursor, asked.limit ?? PAGE, signal);
 
-/** The newest records, and new ones as they come. Returns `{records, skipped, problem}`. */
+/** The newest records, and new ones as they come. Returns `{records, skipped, isPartial, problem}`. */
 export function useTail(stream) {
   const [state, setState] = useState({ records: [], skipped: 0 });
   useEffect(() => {
@@ -181,6 +221,7 @@ export function useTail(stream) {
       setState((old) => ({
         records: [...records.reverse(), ...old.records].slice(0, KEPT),
         skipped: old.skipped + skipped,
+        isPartial: old.isPartial || skipped > 0 || records.length + old.records.length > KEPT,
       }));
     const fail = (problem) => setState((old) => ({ ...old, problem }));
     tail(stream, stop.signal, show, fail);
@@ -231,11 +272,12 @@ async function lap(stream, from, position, signal, show) {
 }
 
 /**
- * The global order of `asked`: `{streams, q, level, key, contains, excludes, ignore_case, until, jump, group, origin}`.
+ * The global order of `asked`: `{streams, q, level, key, contains, excludes, ignore_case, from, until, jump, group, origin}`.
  * `group` and `origin` select dead letters. A time in `until` selects records by their own time;
  * with `jump` only those before the first later record.
  *
- * Returns `{records, streams, trimmed, mismatches, isBusy, hasSkipped, problem, more, pages}`.
+ * Returns `{records, streams, trimmed, mismatches, isBusy, hasSkipped, isPartial, problem, more, pages}`.
+ * `isPartial` means that a live list lacks some of the records that have arrived.
  */
 export function useLog(asked, isFollowing) {
   const [state, setState] = useState({ records: [], isBusy: true });
@@ -258,18 +300,24 @@ export function useLog(asked, isFollowing) {
   };
   const live = async () => {
     let after = null;
+    let shown = { records: [] };
+    let renewedAt = performance.now();
     while (!signal.aborted) {
       await attempt(async () => {
+        // The node decides which records have left the range, since this browser's clock may be wrong.
+        const since = estimateOf(asked.from);
+        const isRenewal = performance.now() - renewedAt > EXPIRY_MS && shown.records.some((each) => each.timestamp < since);
         // The newest page, once a second: however fast records come, a reader gets no more.
-        const page = await lookDown(asked, after === null ? {} : { after }, signal);
+        const from = isRenewal ? { limit: KEPT } : after === null ? {} : { after };
+        const page = await lookDown(asked, from, signal);
         report(page);
-        const hasSkipped = after !== null && page.more;
+        if (isRenewal) renewedAt = performance.now();
+        const records = isRenewal ? page.records : [...page.records, ...shown.records];
+        const hasSkipped = shown.hasSkipped || ("after" in from && page.more);
+        const isPartial = shown.isPartial || hasSkipped || records.length > KEPT;
         after = page.until;
-        setState((old) => ({
-          records: [...page.records, ...old.records].slice(0, KEPT),
-          streams: page.streams,
-          hasSkipped: old.hasSkipped || hasSkipped,
-        }));
+        shown = { records: records.slice(0, KEPT), streams: page.streams, hasSkipped, isPartial };
+        setState(shown);
       });
       await rest(1_000, signal);
     }

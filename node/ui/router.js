@@ -12,9 +12,18 @@ function read() {
   const parameters = new URLSearchParams(query);
   const excludes = parameters.getAll("excludes"); // The only parameter that can be repeated.
   return {
-    path: path.split("/").filter(Boolean).map(decodeURIComponent),
+    path: path.split("/").filter(Boolean).map(decoded),
     query: { ...Object.fromEntries(parameters), ...(excludes.length > 0 && { excludes }) },
   };
+}
+
+/** A part with an invalid escape, such as `100%`, stands for itself. */
+function decoded(part) {
+  try {
+    return decodeURIComponent(part);
+  } catch {
+    return part;
+  }
 }
 
 export function link(path, query = {}) {

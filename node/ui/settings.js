@@ -1,5 +1,6 @@
 // Settings of streams in words.
 
+import { Problem } from "./api.js";
 import { count, size, span } from "./format.js";
 
 export const CHOICES = {
@@ -33,6 +34,14 @@ export function inWords(name, value) {
   if (typeof value !== "number") return String(value);
   if (name.endsWith(".ms")) return span(value);
   return name.endsWith(".bytes") ? size(value) : count(value);
+}
+
+/** Throw if a time or a size has no unit. A node would take `7` for 7 ms or 7 bytes, and delete records for it. */
+export function requireUnit(setting, text, label = setting) {
+  const examples = setting.endsWith(".ms") ? "7d, 12h or 500ms" : setting.endsWith(".bytes") ? "10GiB or 64MiB" : null;
+  if (!examples || /^\s*(0|-1)\s*$|\p{L}\s*$/u.test(text)) return;
+  const detail = `${label}: expected a value such as ${examples}, got ${text}`;
+  throw new Problem({ status: 400, title: "A unit is missing", detail });
 }
 
 /** Format a stream's `count`, which includes the records that compaction has removed. */

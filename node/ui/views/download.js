@@ -11,8 +11,9 @@ const BYTES_MAX = 64 << 20;
 /**
  * `pages(signal)` yields lists of records, the newest first unless `isAscending`. The file always has the oldest
  * first, because `cute import` appends in the file's order. `name` is that of the file, without its extension.
+ * With `isPartial`, the pages are those of a live list that has dropped or skipped records.
  */
-export function Download({ name, pages, isAscending = false }) {
+export function Download({ name, pages, isAscending = false, isPartial = false }) {
   const [state, setState] = useState({});
   const running = useRef();
   useEffect(() => () => running.current?.abort(), []);
@@ -24,8 +25,8 @@ export function Download({ name, pages, isAscending = false }) {
       const { file, total, isCut } = await collect(pages(signal), isAscending, onProgress);
       if (signal.aborted) return;
       save(file, `${name.slice(0, 200)}.jsonl`);
-      if (!isCut) say(`Downloaded ${plural(total, "record")}.`);
-      setState({ cutAt: isCut && total, keptEnd: isAscending ? "oldest" : "newest" });
+      if (!isCut && !isPartial) say(`Downloaded ${plural(total, "record")}.`);
+      setState({ cutAt: isCut && total, listed: isPartial && total, keptEnd: isAscending ? "oldest" : "newest" });
     } catch (problem) {
       if (!signal.aborted) setState({ problem: { title: "Nothing was downloaded", detail: problem.message } });
     }
@@ -42,6 +43,10 @@ export function Download({ name, pages, isAscending = false }) {
     ${state.cutAt &&
     html`<p role="alert">
       The file has only the ${state.keptEnd} ${count(state.cutAt)} records. For more, use <code>cute export</code>.
+    </p>`}
+    ${state.listed &&
+    html`<p role="alert">
+      The file has only the ${count(state.listed)} records that are listed. To download all, stop following.
     </p>`}
     <${Failure} problem=${state.problem} />
   </div>`;

@@ -1,6 +1,6 @@
 // Making and dropping an index.
 
-import { send } from "../api.js";
+import { create, send } from "../api.js";
 import { count, plural } from "../format.js";
 import { Dialog, Field } from "../parts.js";
 import { html, useState } from "../vendor/preact.js";
@@ -13,7 +13,7 @@ export function CreateIndex({ stream, onClose }) {
   const [on, setOn] = useState("");
   const [kind, setKind] = useState("btree");
   const act = async () => {
-    await send("PUT", pathOf(stream, name), { kind, on });
+    await create(name, pathOf(stream, name), { kind, on });
     return `${name} is being built.`;
   };
   return html`<${Dialog}

@@ -3,7 +3,7 @@
 import { get } from "../api.js";
 import { useCounts } from "../counting.js";
 import { capital, list } from "../format.js";
-import { LEVELS, isScalar, lineOf, nameOf, termOf } from "../lines.js";
+import { LEVELS, isScalar, levelOf, levelTerm, lineOf, nameOf, termOf } from "../lines.js";
 import { Empty, Failure } from "../parts.js";
 import { pathOf, useLog, usePages } from "../reading.js";
 import { go, link } from "../router.js";
@@ -79,9 +79,28 @@ export function Lines({ stream, query, sample }) {
   const { top, ...selection } = asked;
   const identity = link([], selection);
   const Found = asked.follow === "1" ? Live : Stored;
+  const searched = withLevelField(asked, sample, terms);
   return html`<${Finder} identity=${identity} asked=${asked} sample=${sample} onFind=${find} />
     ${terms && html`<${Terms} groups=${terms.groups} onChange=${(q) => change({ q })} />`}
-    <${Found} key=${`${run} ${identity}`} ...${{ stream, asked, sample, terms, pattern, actions, change }} />`;
+    ${searched &&
+    html`<${Found} key=${`${run} ${identity}`} asked=${searched} ...${{ stream, sample, terms, pattern, actions, change }} />`}`;
+}
+
+/** Return the field in which lines have their level, preferably `level`. */
+function levelFieldOf(sample) {
+  const fields = sample.flatMap((record) => lineOf(record).level ?? []);
+  return fields.find(isNamedLevel) ?? fields[0];
+}
+
+const isNamedLevel = (field) => field.source === "value:/level";
+
+/** A node's `level` parameter reads the field of that name, so for another it becomes a term. Null until `terms` are known. */
+function withLevelField(asked, sample, terms) {
+  const field = levelFieldOf(sample);
+  if (!field || isNamedLevel(field) || levelOf(asked.level) === "other" || terms === false) return asked;
+  if (!terms) return null;
+  const term = levelTerm(nameOf(field, terms.indexes), asked.level);
+  return { ...asked, level: null, q: changed(terms.groups, (texts) => [...texts, term]) };
 }
 
 function Finder({ identity, asked, sample, onFind }) {
@@ -106,8 +125,7 @@ function Finder({ identity, asked, sample, onFind }) {
   };
   const isLive = asked.follow === "1";
   const range = !asked.to && Object.hasOwn(RANGES, asked.from ?? "") ? (asked.from ?? "") : "custom";
-  // A node's `level` parameter reads the field of that name.
-  const hasLevel = asked.level || sample.some((record) => lineOf(record).level?.source === "value:/level");
+  const hasLevel = asked.level || levelFieldOf(sample);
   const live = { follow: "1", order: null, to: null, from: range === "custom" || !asked.from ? LIVE_RANGE : asked.from };
   const optionsSet = [asked.level, range, asked.order, asked.ignore_case, ...excludedBy(asked)].filter(Boolean).length;
   return html`<form class="line-finder ${isExpanded ? "" : "collapsed"}" onSubmit=${submit}>
@@ -164,7 +182,7 @@ function Stored(props) {
   const { top, ...selection } = asked;
   const found = usePages(stream, { ...selection, by: "query" });
   const known = new Set(namesIn(sample, actions));
-  const unknown = new Set(terms?.groups.flat().flatMap((term) => (term.indexed || known.has(term.name) ? [] : term.name)));
+  const unknown = new Set((terms ? terms.groups : []).flat().flatMap((term) => (term.indexed || known.has(term.name) ? [] : term.name)));
   return html`<${Results} ...${props} found=${found}>
     <${Removed} starts=${startsOf(stream.all)} from=${asked.from} to=${asked.to} />
     <${LineList} stream=${stream} records=${found.records} isBusy=${found.isBusy} pattern=${pattern} actions=${actions} />
@@ -178,8 +196,8 @@ function Stored(props) {
 
 function Live(props) {
   const { stream, asked, pattern, actions } = props;
-  const { q, level } = asked;
-  const found = useLog({ streams: stream.name, q, level, ...textsOf(asked) }, true);
+  const { q, level, from } = asked;
+  const found = useLog({ streams: stream.name, q, level, from, ...textsOf(asked) }, true);
   const { records, isBusy, hasSkipped, problem } = found;
   return html`<${Results} ...${props} found=${found}>
     <p class="hint" role="status">
@@ -187,7 +205,7 @@ function Live(props) {
     </p>
     <${LineList} isLive stream=${stream} records=${records} isBusy=${isBusy} pattern=${pattern} actions=${actions} />
     ${records.length > 0
-      ? html`<${Download} name=${stream.name} pages=${() => [records]} />`
+      ? html`<${Download} name=${stream.name} pages=${found.pages} />`
       : !problem && html`<${Empty} title=${isBusy ? "Searching …" : "Nothing so far"} />`}
   <//>`;
 }

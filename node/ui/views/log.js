@@ -67,7 +67,7 @@ function Found({ asked, isFollowing }) {
     <${Mismatches} reports=${found.mismatches} />
     <${Removed} starts=${found.trimmed} to=${isTime(asked.until) ? asked.until : null} />
     ${records.length > 0 &&
-    html`<${Download} name="log" pages=${isFollowing ? () => [records] : found.pages} />
+    html`<${Download} name="log" pages=${isFollowing ? () => [records] : found.pages} isPartial=${found.isPartial} />
       <${Columns} isLog records=${records} />`}
     <ul class="records ${layoutOf(records)}" aria-label="Records" aria-busy=${Boolean(isBusy)}>
       ${records.map(

@@ -63,7 +63,7 @@ export function Positions({ positions, paging, isOfOneGroup }) {
   ];
   const row = (each) => html`<${Row} key=${textOf(each)} position=${each} most=${most} letters=${hasWorkers && letters} />`;
   return html`<${Long} all=${positions.sort(byWait)} ...${paging} textOf=${textOf}>
-    ${(found) => html`<${Table} label="Groups" columns=${columns} isStacked=${isOfOneGroup}>${found.map(row)}<//>`}
+    ${(found) => html`<${Table} label="Groups" isTight=${hasWorkers && !isOfOneGroup} columns=${columns} isStacked=${isOfOneGroup}>${found.map(row)}<//>`}
   <//>`;
 }
 

@@ -11,8 +11,8 @@ export const READERS_PERIOD_MS = 3_000;
 const NAMED_MAX = 100;
 
 /**
- * Return the readers of some partitions of one topic, as `{name, positions, patterns, hasKafkaMembers}`.
- * A group that has none of the three reads only other partitions so far.
+ * Return the readers of some partitions of one topic, as `{name, positions, patterns, onPatterns, hasKafkaMembers}`.
+ * `onPatterns` are the positions on `patterns`. A group that has none of these reads only other partitions so far.
  */
 export async function findReaders(names, signal) {
   const topic = topicOf(names[0]);
@@ -24,13 +24,14 @@ export async function findReaders(names, signal) {
   const readers = new Map();
   for (const { name, streams: all, members = [] } of subscribed.groups) {
     if (!all.some((each) => topicOf(each.stream) === topic)) continue;
-    readers.set(name, { name, positions: [], patterns: [], hasKafkaMembers: members.length > 0 });
+    readers.set(name, { name, positions: [], patterns: [], onPatterns: [], hasKafkaMembers: members.length > 0 });
   }
   const wanted = new Set(names.map(numbered));
   for (const { name, streams: all } of positioned.groups) {
     const positions = all.filter((each) => wanted.has(numbered(each.stream)));
-    const patterns = all.filter((each) => isOnPattern(each) && coversAny(each, names)).map((each) => each.stream.slice(1));
-    if (positions.length || patterns.length) readers.set(name, { ...readers.get(name), name, positions, patterns });
+    const onPatterns = all.filter((each) => isOnPattern(each) && coversAny(each, names));
+    const patterns = onPatterns.map((each) => each.stream.slice(1));
+    if (positions.length || patterns.length) readers.set(name, { ...readers.get(name), name, positions, patterns, onPatterns });
   }
   return [...readers.values()];
 }
@@ -63,4 +64,4 @@ export function Receivers({ names, except, what }) {
   </ul>`;
 }
 
-export const Unchecked = ({ problem }) => html`<b role="alert">The groups could not be checked: ${problem.message}.</b>`;
+const Unchecked = ({ problem }) => html`<b role="alert">The groups could not be checked: ${problem.message}.</b>`;

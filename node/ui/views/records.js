@@ -1,7 +1,6 @@
 // The records of a stream: found by offset, time, key, index, query or text, or followed as they come.
 
 import { count } from "../format.js";
-import { termOf } from "../lines.js";
 import { Failure } from "../parts.js";
 import { useLog, usePages, useTail, withoutIndex } from "../reading.js";
 import { go, link } from "../router.js";
@@ -10,12 +9,11 @@ import { html, useMemo, useState } from "../vendor/preact.js";
 import { Download } from "./download.js";
 import { Columns, Outcome, layoutOf } from "./found.js";
 import { Mismatches } from "./mismatches.js";
-import { Hints, QueryFields, Scanned } from "./query.js";
+import { Hints, QueryFields, Scanned, filterOf } from "./query.js";
 import { Row } from "./record.js";
 import { Removed, startsOf } from "./removed.js";
 import { TextFields, hasText, patternOf, textsOf } from "./text_search.js";
 
-const LITERAL = /^(-?\d[\d.eE+-]*|true|false|null)$/;
 const WAYS = {
   newest: "Newest first",
   offset: "From offset",
@@ -98,13 +96,6 @@ function Finder({ stream, asked }) {
   </form>`;
 }
 
-/** What the global order needs to follow the search in `asked`, if that has a filter. */
-function filterOf({ by, q, index, type }) {
-  if (!q) return null;
-  const term = type !== "text" && LITERAL.test(q) ? `${index}=${q}` : termOf(index ?? "", [q]);
-  return { key: { key: q }, query: { q }, index: { q: term } }[by];
-}
-
 function Pages({ stream, asked, opened }) {
   const found = usePages(stream, asked);
   const pattern = useMemo(() => patternOf(asked), [asked.contains, asked.ignore_case]);
@@ -131,25 +122,25 @@ const First = ({ stream }) =>
   html`Append one from the shell: <code>echo hello | cute produce ${stream.name}</code>`;
 
 function Tail({ stream }) {
-  const { records, skipped, problem } = useTail(stream);
-  return html`<${Live} ...${{ stream, records, problem }} skipped=${skipped && count(skipped)} />`;
+  const { records, skipped, isPartial, problem } = useTail(stream);
+  return html`<${Live} ...${{ stream, records, isPartial, problem }} skipped=${skipped && count(skipped)} />`;
 }
 
 /** The global order also covers partitions that are added meanwhile. */
 function TopicTail({ stream }) {
-  const { records: logged, hasSkipped, problem } = useLog({ streams: stream.name }, true);
+  const { records: logged, hasSkipped, isPartial, problem } = useLog({ streams: stream.name }, true);
   const records = useMemo(() => logged.map(withoutIndex), [logged]);
-  return html`<${Live} ...${{ stream, records, problem }} skipped=${hasSkipped && "Some"} />`;
+  return html`<${Live} ...${{ stream, records, isPartial, problem }} skipped=${hasSkipped && "Some"} />`;
 }
 
-const Live = ({ stream, records, skipped, problem }) =>
+const Live = ({ stream, records, skipped, isPartial, problem }) =>
   html`<${Failure} problem=${problem} />
     <p class="hint" role="status">
       ${skipped
         ? `Live. ${skipped} records were skipped: they arrive too fast to display.`
         : "Live: new records appear at the top."}
     </p>
-    ${records.length > 0 && html`<${Download} name=${stream.name} pages=${() => [records]} />`}
+    ${records.length > 0 && html`<${Download} name=${stream.name} pages=${() => [records]} isPartial=${isPartial} />`}
     <${List} stream=${stream} records=${records} />`;
 
 const List = ({ stream, records, opened, isBusy, pattern }) =>

@@ -37,7 +37,8 @@ export function Stream({ path: [name, offset], query }) {
   const streams = useStreams({ streams: topicOf(name) });
   const all = partitionsOf(topicOf(name), streams.data ?? []);
   const found = all.find((each) => isSamePartition(each.name, name));
-  if (streams.data && !found) {
+  const isInvalidName = streams.problem?.status === 400;
+  if (isInvalidName || (streams.data && !found)) {
     return html`<h1 class="data">${name}</h1>
       <${Empty} title="There is no such stream">
         It was deleted, the name is misspelt, or your token may not read it. <a href="#/streams">All streams</a>
@@ -63,7 +64,7 @@ const ChoosePartition = () =>
 
 function StreamPage({ stream, offset, query }) {
   const [Open, setOpen] = useState(null);
-  const [appends, setAppends] = useState(0); // Each one reloads the view.
+  const [changes, setChanges] = useState(0); // Each append or trim reloads the view.
   const sample = useSample(stream);
   const isTopic = stream.all.length > 1;
   const hasLines = Boolean(sample) && areLines(sample);
@@ -75,7 +76,7 @@ function StreamPage({ stream, offset, query }) {
   const Shown = needsPartition ? ChoosePartition : tab && (tab !== "lines" || sample) && TABS[tab][1];
   const asked = offset === undefined ? query : { ...query, by: "offset", q: offset };
   const linkedQuery = TOPIC_TABS.includes(tab) && !needsPartition ? {} : asked;
-  const viewKey = [stream.id, stream.name, stream.all.length, appends].join();
+  const viewKey = [stream.id, stream.name, stream.all.length, changes].join();
   const linkTo = (key) => {
     const name = TOPIC_TABS.includes(key) ? topicOf(stream.name) : stream.name;
     return link(["streams", name], { show: key === usual && sample ? null : key });
@@ -110,7 +111,7 @@ function StreamPage({ stream, offset, query }) {
     ${Shown
       ? html`<${Shown} key=${viewKey} ...${{ stream, offset, query, sample }} isChosen=${hasLines} />`
       : html`<div class="loading"></div>`}
-    ${Open && html`<${Open} stream=${stream} onAppended=${() => setAppends((old) => old + 1)} onClose=${() => setOpen(null)} />`}`;
+    ${Open && html`<${Open} stream=${stream} onChanged=${() => setChanges((old) => old + 1)} onClose=${() => setOpen(null)} />`}`;
 }
 
 /** Return some of the newest records, by which the view is chosen; null until they are read. */

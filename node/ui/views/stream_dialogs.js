@@ -1,13 +1,14 @@
 // What administrators do to streams, and what will happen in each case.
 
-import { send } from "../api.js";
+import { create, send } from "../api.js";
 import { count, plural } from "../format.js";
 import { Dialog, Field } from "../parts.js";
 import { go } from "../router.js";
-import { CHOICES, inWords, isLocked } from "../settings.js";
+import { CHOICES, inWords, isLocked, requireUnit } from "../settings.js";
 import { topicOf } from "../topics.js";
 import { html, useState } from "../vendor/preact.js";
-import { Loss, upTo } from "./loss.js";
+import { AlterationLoss, usePreview } from "./alteration_loss.js";
+import { Loss, upTo, useLoss } from "./loss.js";
 import { usePartitionChoice } from "./partition_choice.js";
 
 const pathOf = (name) => `v1/streams/${encodeURIComponent(name)}`;
@@ -18,11 +19,15 @@ export function CreateStream({ onClose }) {
   const [bytes, setBytes] = useState("");
   const [policy, setPolicy] = useState("delete");
   const [partitions, setPartitions] = useState("");
+  const hasLimits = policy !== "compact";
   const act = async () => {
     const config = { "cleanup.policy": policy };
-    if (age) config["retention.ms"] = age;
-    if (bytes) config["retention.bytes"] = bytes;
-    await send("PUT", pathOf(name), { config, ...(partitions && { partitions: Number(partitions) }) });
+    for (const [setting, text, label] of [["retention.ms", age, "Keep for"], ["retention.bytes", bytes, "Keep at most"]]) {
+      if (!hasLimits || !text) continue;
+      requireUnit(setting, text, label);
+      config[setting] = text;
+    }
+    await create(name, pathOf(name), { config, ...(partitions && { partitions: Number(partitions) }) });
     go(["streams", name]);
     return `${name} was created.`;
   };
@@ -50,10 +55,10 @@ export function CreateStream({ onClose }) {
     <//>
     <div class="pair">
       <${Field} label="Keep for" hint="7d, 12h; empty: forever">
-        <input value=${age} onInput=${(event) => setAge(event.target.value)} />
+        <input disabled=${!hasLimits} value=${hasLimits ? age : ""} onInput=${(event) => setAge(event.target.value)} />
       <//>
       <${Field} label="Keep at most" hint="10GiB; empty: everything">
-        <input value=${bytes} onInput=${(event) => setBytes(event.target.value)} />
+        <input disabled=${!hasLimits} value=${hasLimits ? bytes : ""} onInput=${(event) => setBytes(event.target.value)} />
       <//>
     </div>
     <${Field} label="Partitions" hint="Only Kafka's consumers need more than one. The limits above apply to each.">
@@ -73,7 +78,9 @@ export function AlterStream({ stream: { all }, onClose }) {
   const changes = Object.entries(given).filter(([name, value]) => {
     return value !== "" && value !== String(stream.config[name]);
   });
+  const preview = usePreview(all, changes);
   const act = async () => {
+    for (const change of changes) requireUnit(...change);
     await send("PATCH", pathOf(stream.name), { config: Object.fromEntries(changes) });
     return `${stream.name} was altered.`;
   };
@@ -81,7 +88,8 @@ export function AlterStream({ stream: { all }, onClose }) {
     title="Alter ${stream.name}"
     verb="Alter"
     act=${act}
-    isReady=${changes.length}
+    isDanger=${preview.loss.records > 0}
+    isReady=${changes.length > 0 && preview.isChecked && preview.problem?.status !== 400}
     onClose=${onClose}
   >
     <div class="settings">
@@ -112,19 +120,25 @@ export function AlterStream({ stream: { all }, onClose }) {
     ${changes.some(([name]) => name === "partitioner") &&
     html`<p>If a key's hash changes, its new records can go to another partition, and overtake its older ones.</p>`}
     ${all.length > 1 && html`<p>This applies to all ${count(all.length)} partitions.</p>`}
-    ${changes.some(([name]) => name.startsWith("retention.")) &&
-    html`<p>Records beyond the new limits are deleted within seconds, and cannot be recovered.</p>`}
+    ${changes.some(([name, value]) => name === "delete.idle.ms" && value !== "-1") &&
+    html`<p>
+      <b>The stream will be deleted, with its groups' offsets, once it has been empty and unused for that long.</b>
+      ${all.every((each) => each.count === 0) && " It is empty now."}
+    </p>`}
+    <${AlterationLoss} preview=${preview} />
   <//>`;
 }
 
-export function TrimStream({ stream, onClose }) {
+export function TrimStream({ stream, onChanged, onClose }) {
   const { partition, label, field } = usePartitionChoice(stream, "An offset belongs to one partition.");
   const { log_start_offset: start = 0, high_watermark: end = 0 } = partition ?? {};
   const [before, setBefore] = useState("");
   const to = Number(before);
   const isInside = Number.isInteger(to) && to > start && to <= end;
+  const loss = useLoss(isInside ? [{ ...partition, to }] : []);
   const act = async () => {
     const trimmed = await send("POST", `${pathOf(partition.name)}/trim`, { before: to }, { streamId: partition.id });
+    onChanged();
     return `${label} now starts at offset ${count(trimmed.log_start_offset)}.`;
   };
   return html`<${Dialog}
@@ -132,7 +146,7 @@ export function TrimStream({ stream, onClose }) {
     verb="Remove ${isInside ? upTo(stream) + plural(to - start, "record") : "records"}"
     isDanger
     act=${act}
-    isReady=${isInside}
+    isReady=${isInside && loss.isChecked}
     onClose=${onClose}
   >
     ${field}
@@ -148,7 +162,7 @@ export function TrimStream({ stream, onClose }) {
           />
         <//>`
       : partition && html`<p>${label} has no records.</p>`}
-    ${isInside && html`<${Loss} parts=${[{ ...partition, to }]} />`}
+    ${isInside && html`<${Loss} loss=${loss} />`}
     ${stream.all.length > 1 &&
     html`<p>
       This trims only ${partition ? label : "one partition"}. The other partitions keep their records. To trim all, use${" "}
@@ -161,6 +175,7 @@ export function DeleteStream({ stream: { all }, onClose }) {
   const [typed, setTyped] = useState("");
   const stream = { ...all[0], name: topicOf(all[0].name) }; // partitions are deleted together
   const isEmpty = all.every((each) => each.count === 0);
+  const loss = useLoss(all.map((each) => ({ ...each, to: each.high_watermark })));
   const act = async () => {
     await send("DELETE", pathOf(stream.name), undefined, { streamId: stream.id });
     go(["streams"]);
@@ -171,10 +186,10 @@ export function DeleteStream({ stream: { all }, onClose }) {
     verb="Delete"
     isDanger
     act=${act}
-    isReady=${isEmpty || typed === stream.name}
+    isReady=${loss.isChecked && (isEmpty || typed === stream.name)}
     onClose=${onClose}
   >
-    <${Loss} parts=${all.map((each) => ({ ...each, to: each.high_watermark }))} isWhole />
+    <${Loss} loss=${loss} isWhole />
     ${!isEmpty &&
     html`<${Field} label="Type its name to confirm">
       <input autocomplete="off" value=${typed} onInput=${(event) => setTyped(event.target.value)} />

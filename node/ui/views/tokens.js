@@ -61,7 +61,9 @@ const Rows = ({ tokens, revoke }) =>
   <//>`;
 
 function Create({ onClose }) {
-  const [given, setGiven] = useState({ name: "", role: "read", streams: "*", groups: "*", days: "90" });
+  const [given, setGiven] = useState({ name: "", role: "read", streams: "*", days: "90" });
+  // A token for some streams gets no access to other teams' groups unless its creator types that.
+  const groups = given.groups ?? (given.streams.trim() === "*" ? "*" : "");
   const [secret, setSecret] = useState(null);
   const set = (field) => (event) => setGiven({ ...given, [field]: event.target.value });
   if (secret !== null) {
@@ -77,7 +79,7 @@ function Create({ onClose }) {
     const body = { name, role, expires_in_ms: days ? days * DAY_MS : null };
     if (role !== "admin") {
       body.streams = patterns(given.streams);
-      body.groups = patterns(given.groups);
+      body.groups = patterns(groups);
     }
     setSecret((await send("POST", "v1/tokens", body)).token);
   };
@@ -103,8 +105,8 @@ function Create({ onClose }) {
       <${Field} label="Streams" hint="Names; * is a wildcard">
         <input required value=${given.streams} onInput=${set("streams")} />
       <//>
-      <${Field} label="Groups">
-        <input value=${given.groups} onInput=${set("groups")} />
+      <${Field} label="Groups" hint="Groups and producer names; empty: none">
+        <input value=${groups} onInput=${set("groups")} />
       <//>
     </div>`}
     <${Field} label="Valid for">

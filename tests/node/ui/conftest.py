@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.browser import chromium, missing, wait_for_addresses
 from support.processes import PATIENT
@@ -54,6 +55,19 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     """Three nodes shared by a file's non-destructive tests; each test uses its own streams."""
     yield from started(ProcessCluster(tmp_path_factory.mktemp("shared"), settings=PATIENT))
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def url(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[str]:
+    """The URL of a single node that a file's tests share."""
+    async with ProcessCluster.running(tmp_path_factory.mktemp("node"), count=1) as nodes:
+        yield nodes.url("n1")
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def log(url: str) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(url) as client:
+        yield client
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
-import pytest_asyncio
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.commands.cli.transfer.importing import parse_record
 from cute_logger.node.logs import LINES_KEPT
 from cute_logger.replication.state.settings import KEPT
-from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
 from support.command import cute
 from support.kafka import join_alone
@@ -24,18 +21,6 @@ from support.processes import http
 from support.waiting import DEADLINE_S
 
 pytestmark = ONE_LOOP
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def url(tmp_path_factory: Any) -> AsyncIterator[str]:
-    async with ProcessCluster.running(tmp_path_factory.mktemp("node"), count=1) as nodes:
-        yield nodes.url("n1")
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def log(url: str) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(url) as client:
-        yield client
 
 
 async def go(tab: Any, place: str) -> None:

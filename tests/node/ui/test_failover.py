@@ -116,6 +116,30 @@ async def test_page_uses_a_restarted_node_once_that_knows_its_origin(
     await tab.get_by_text("does not respond. Now using n3").wait_for()
 
 
+async def test_writes_avoid_the_dead_node_that_served_the_page(
+    cluster: ProcessCluster, visit
+) -> None:
+    leader = await cluster.leader()
+    home = next(name for name in cluster.initial_members if name != leader)
+    await http("PUT", f"{cluster.url(leader)}/v1/streams/s", json={})
+    tab = await visit(f"{cluster.url(home)}/#/streams/s")
+    await tab.get_by_role("button", name="Append a record").wait_for()
+    cluster.kill(home)
+    await tab.get_by_text("does not respond. Now using").wait_for()
+    # Each write is sent at a moment when a read would try the dead node again.
+    script = """async () => {
+      const { send } = await import("./page/api.js");
+      const now = performance.now.bind(performance);
+      let skippedMs = 0;
+      performance.now = () => now() + skippedMs;
+      const later = (...request) => ((skippedMs += 6000), send(...request));
+      const records = [{ value: "a" }];
+      await later("POST", "v1/streams/s/records", { records }, { isAppend: true });
+      return later("POST", "v1/streams/s/trim", { before: 1 });
+    }"""
+    assert await tab.evaluate(script) == {"log_start_offset": 1}
+
+
 @pytest.mark.beyond_sample
 async def test_page_uses_only_the_nodes_known_at_its_load(cluster: ProcessCluster, visit) -> None:
     await cluster.leader()

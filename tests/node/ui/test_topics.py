@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
@@ -12,7 +11,6 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
-import pytest_asyncio
 from aiokafka import AIOKafkaConsumer
 
 from cute_logger.client import AsyncClient, Record
@@ -31,18 +29,6 @@ pytestmark = ONE_LOOP
 
 VALUES = ".records summary > .key + .data"
 PHONE = {"width": 390, "height": 844}
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def url(tmp_path_factory: Any) -> AsyncIterator[str]:
-    async with ProcessCluster.running(tmp_path_factory.mktemp("node"), count=1) as nodes:
-        yield nodes.url("n1")
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def log(url: str) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(url) as client:
-        yield client
 
 
 async def fill(log: AsyncClient, topic: str) -> None:
