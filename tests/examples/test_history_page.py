@@ -49,6 +49,17 @@ def without_sizes(output: str) -> str:
     return re.sub(r"[\d.]+ KiB", "", output)
 
 
+async def copy_a_recreated_stream(log: AsyncClient, cute) -> None:
+    """Copy six records, of which three are in two generations, at other offsets."""
+    old = [Record(value, key="c1", timestamp=NOW_MS) for value in ("trimmed", "erased")]
+    kept = [Record(value, timestamp=NOW_MS) for value in ("twice", "twice", b"\xff")]
+    await log.produce("sales", old + kept, create=True)
+    await cute("cute history copy sales /mnt/history")
+    await log.delete_stream("sales")
+    await log.produce("sales", [*kept, Record("new")], create=True)
+    await cute("cute history copy sales /mnt/history --new-generation")
+
+
 @pytest.mark.parametrize("engines", ["duckdb polars", beyond_sample("spark")])
 async def test_commands_and_queries(engines: str, tmp_path: Path) -> None:
     if engines == "spark":
@@ -79,6 +90,7 @@ async def test_commands_and_queries(engines: str, tmp_path: Path) -> None:
         for name in NAMES:
             await log.produce(name, "x", create=True)
         await cute(f"cute history copy {','.join(NAMES)} /mnt/history")
+        await copy_a_recreated_stream(log, cute)
         steps = session_of(PAGE)
         (export,) = (line for line, _ in steps if line.startswith("cute export"))
         _, expire = (line for line, _ in steps if line.startswith("cute history expire"))
@@ -102,6 +114,8 @@ async def test_commands_and_queries(engines: str, tmp_path: Path) -> None:
         assert errors == [[days[0], 1], [days[1], 2]], engine
         assert customer == [["pear"], ["plum"]], engine
         assert orders == [["alice", 3], ["bob", 2]], engine
-        assert dict(streams) == dict.fromkeys(NAMES, 1) | {"logs": 8, "orders": 3}, engine
+        assert dict(streams) == dict.fromkeys(NAMES, 1) | {"logs": 8, "orders": 3, "sales": 6}, (
+            engine
+        )
     await cute(expire)
     assert [row.offset for row in rows_in(tmp_path / "history", "logs")] == [*range(1, 9)]

@@ -310,7 +310,7 @@ async def test_lost_records_are_recovered_once(site: Site, tmp_path: Path) -> No
             await new.trim()
     page = (Path(__file__).parents[3] / "docs/runbooks/history.md").read_text()
     with duckdb.connect() as database:
-        database.sql(f"CREATE VIEW history AS FROM '{site.path}/stream=*/*/*.parquet'")
+        database.sql(f"CREATE VIEW files AS FROM '{site.path}/stream=*/*/*.parquet'")
         database.sql(re.findall(r"```sql(.*?)```", page, re.S)[0])
         assert database.sql("SELECT value FROM surviving ORDER BY 1").fetchall() == [("a",), ("x",)]
 
