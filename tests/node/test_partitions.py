@@ -141,7 +141,9 @@ async def test_import_keeps_partitions_or_warns(
         names = (await log.create_stream("copy", partitions=count)).partitions or ["copy"]
         for end, repeated in (3, 0), (6, 3), (6, 6):
             done = await cute_here("import", "copy", *server, stdin=b"".join(exported[:end]))
-            assert done.stdout.decode() == f"{end} records, {repeated} of them were in already\n"
+            skipped = f", and skipped {repeated} that an earlier import had appended"
+            totals = f"imported {end - repeated} records{skipped if repeated else ''}\n"
+            assert done.stdout.decode() == totals
         assert note in done.stderr
         assert done.stderr.count("\n") == bool(note)
         for name, numbers in zip(names, sources, strict=True):

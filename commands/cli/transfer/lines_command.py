@@ -21,6 +21,7 @@ import msgspec
 from cute_logger.client import Record, StreamExists
 from cute_logger.client.partitions import stored_name
 from cute_logger.common.partitioners import Partitioner
+from cute_logger.common.units import count_text
 
 from ...formats import LINE_BYTES_MAX
 from ...formats.csv_layout import LayoutOptions
@@ -310,10 +311,8 @@ def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
     if as_json:
         told = {"count": importing.count, "repeated": importing.duplicate_count}
         print_json({"stream": stream, **told, **({"removed": removed} if removed else {})})
-    elif sys.stdout.isatty():
+    else:
         print(_totals_text(importing))
-    else:  # scripts rely on this wording
-        print(f"{importing.count} records, {importing.duplicate_count} of them were in already")
     if removed:
         raise click.ClickException(
             f"{removed} of the records are not in {stream}: they were imported earlier, and a trim"
@@ -337,9 +336,9 @@ def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
 def _totals_text(importing: ImportRun) -> str:
     skipped = importing.duplicate_count + importing.removed
     appended = importing.count - skipped
-    text = f"imported {appended:,} record{'' if appended == 1 else 's'}"
+    text = f"imported {count_text(appended, 'record')}"
     if skipped:
-        text += f", and skipped {skipped:,} that an earlier import had appended"
+        text += f", and skipped {skipped} that an earlier import had appended"
     return text
 
 

@@ -31,7 +31,7 @@ async def test_plain_export_gets_advice_for_the_shell(node: Any, caplog) -> None
         await log.create_stream("topic", partitions=3)
         done = await cute_here("import", "topic", "--server", url, stdin=lines())
         assert (await log.stream("topic")).high_watermark == 26
-    assert (done.code, done.stdout) == (0, b"26 records, 0 of them were in already\n")
+    assert (done.code, done.stdout) == (0, b"imported 26 records\n")
     assert ("keys go to topic@0" in done.stderr, "--by-key" in done.stderr) == (True, True)
     assert ("empty stream" in done.stderr, "stay where they are" in done.stderr) == (True, True)
     assert "log.partition" not in done.stderr + caplog.text
@@ -50,7 +50,7 @@ async def test_each_key_goes_to_its_partition_once(node: Any, partitioner, field
     async with AsyncClient(url) as log:
         await log.create_stream("topic", partitions=3)
         done = await cute_here(*words, stdin=lines(**fields))
-        assert (done.stdout, done.stderr) == (b"26 records, 0 of them were in already\n", "")
+        assert (done.stdout, done.stderr) == (b"imported 26 records\n", "")
         records = await log.read_log("topic", consistency="linearizable")
         for key in KEYS:
             expected = await log.partition("topic", key, partitioner=partitioner)
@@ -120,7 +120,7 @@ async def test_emptied_target_gets_all_records_again(node: Any) -> None:
         await log.create_stream("topic")
         for end in 26, 52:
             done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=lines())
-            assert (done.stdout, done.stderr) == (b"26 records, 0 of them were in already\n", "")
+            assert (done.stdout, done.stderr) == (b"imported 26 records\n", "")
             assert (await log.stream("topic")).high_watermark == end
             await log.trim("topic", end)
 
@@ -139,7 +139,7 @@ async def test_retry_after_a_lost_response_adds_no_duplicates(
     monkeypatch.setattr(HttpPool, "request", lose_response)
     url = node.config.http_url
     done = await cute_here("import", "t", "--create", "--by-key", "--server", url, stdin=lines())
-    assert (done.code, done.stdout, losses) == (0, b"26 records, 0 of them were in already\n", [])
+    assert (done.code, done.stdout, losses) == (0, b"imported 26 records\n", [])
     async with AsyncClient(url) as log:
         assert (await log.stream("t")).high_watermark == 26
 
@@ -189,6 +189,6 @@ async def test_another_number_of_partitions_names_by_key(node: Any, source: str)
     async with AsyncClient(url) as log:
         await log.create_stream("topic", partitions=3)
     done = await cute_here("import", "topic", "--server", url, stdin=lines(stream=source))
-    assert (done.code, done.stdout) == (0, b"26 records, 0 of them were in already\n")
+    assert (done.code, done.stdout) == (0, b"imported 26 records\n")
     for words in "--by-key", "empty stream", "stay where they are", "docs/reference/topics.md":
         assert words in done.stderr

@@ -51,8 +51,9 @@ async def test_import_into_an_emptied_stream_starts_over_and_can_be_resumed(node
     await run("import", "s", stdin=lines("abc"))
     for end in (3, 6):
         await trim(node, end)
-        assert (await run("import", "s", stdin=lines("ab"))).stdout.startswith(b"2 records, 0 of")
-        assert (await run("import", "s", stdin=lines("abc"))).stdout.startswith(b"3 records, 2 of")
+        assert (await run("import", "s", stdin=lines("ab"))).stdout == b"imported 2 records\n"
+        resumed = await run("import", "s", stdin=lines("abc"))
+        assert resumed.stdout.startswith(b"imported 1 record, and skipped 2 ")
         assert await values(node) == [*"abc"]
 
 
