@@ -25,6 +25,13 @@ def warn_of_new_partitions(name: str, effects: Effects) -> None:
     for index in effects.missing_indexes:
         text = f"the new partitions lack the index {index.name}; afterwards, run:"
         print_advice(f"warning: {name}: {text}", [_index_command(name, index)])
+    if effects.kafka_groups:  # a delay, which loses nothing
+        print_note(
+            f"{name}: the Kafka consumers of {_list_text(effects.kafka_groups, GROUPS_SHOWN)}"
+            " notice the new partitions only at their next metadata refresh, within five minutes by"
+            " default; to shorten that, restart them, or lower metadata.max.age.ms"
+            " (librdkafka: topic.metadata.refresh.interval.ms)"
+        )
     note_unchecked(effects.unchecked)
 
 
@@ -48,13 +55,6 @@ def _texts(effects: Effects) -> Iterator[str]:
             " them at a consumer"
         )
     yield from _group_texts(effects)
-    if effects.kafka_groups:
-        yield (
-            f"the Kafka consumers of {_list_text(effects.kafka_groups, GROUPS_SHOWN)} notice the"
-            " new partitions only at their next metadata refresh, within five minutes by default;"
-            " to shorten that, restart them, or lower metadata.max.age.ms"
-            " (librdkafka: topic.metadata.refresh.interval.ms)"
-        )
     if effects.old_count > 1:
         yield (
             f"programs that create it with {effects.old_count} partitions fail at their next start,"

@@ -168,7 +168,7 @@ async def test_preview_names_the_groups_of_a_plain_stream(client, shell, url) ->
     finally:
         await asyncio.to_thread(consumer.close)
     assert (found["partial_groups"], found["kafka_groups"]) == ({"billing": ["orders"]}, ["java"])
-    assert "the Kafka consumers of java notice" in text
+    assert "cute: orders: the Kafka consumers of java notice" in text
 
 
 async def test_advised_commands_give_the_new_partitions_their_indexes(client, shell) -> None:
