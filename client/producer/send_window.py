@@ -17,13 +17,14 @@
   All flights are awaited, and only those after the last appended one are sent again.
 - The stream is a topic: a node says so only of a batch that it has not stored, and never will. As
   after any refusal, no later one is stored either, so `run` returns them all, to be routed.
+- With a `prefix`, nothing is sent after a failure: the later batches are refused.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from time import monotonic
 from typing import Protocol
@@ -42,6 +43,7 @@ from ..transport.retry import Attempts, is_retryable, outcome_unknown, refusal_o
 from .pending_batch import PendingBatch
 from .producer_pool import PRODUCER_LOST, RegisteredProducer
 from .stored_failures import without_tracebacks
+from .stored_prefix import StoredPrefix, UnsettledBatches
 from .unchecked_failures import UncheckedFailures
 
 _LOSSES_MAX = 3
@@ -98,6 +100,8 @@ class SendWindow:
         on_resolved: Callable[[PendingBatch], None],
         unseen: UncheckedFailures,
     ) -> None:
+        self.prefix: StoredPrefix | None = None
+        """If set before the first batch, it is kept current, and the first failure is final."""
         self._stream = stream
         self._in_flight = in_flight
         self._width: float = in_flight
@@ -132,6 +136,9 @@ class SendWindow:
         return len(self._queue) + len(self._flights) >= self._in_flight
 
     def submit(self, batch: PendingBatch) -> None:
+        if self.prefix is not None and self.prefix.refusal is not None:
+            self._fail(batch, self.prefix.refusal)
+            return
         self._queue.append(batch)
         self._wake.set()
 
@@ -156,6 +163,8 @@ class SendWindow:
 
     async def _take_unsent(self) -> list[PendingBatch]:
         await self._requeue_in_flight()
+        if self.prefix is not None:
+            self.prefix.is_tracked = False
         unsent = [*self._queue]
         self._queue.clear()
         return unsent
@@ -262,6 +271,8 @@ class SendWindow:
             self._flights.popleft()
             if self._flights:
                 self._flights[0].is_oldest.set()
+            if self.prefix is not None:
+                self.prefix.count += flight.batch.count
             flight.batch.succeed(outcome)
             self._on_resolved(flight.batch)
 
@@ -324,6 +335,9 @@ class SendWindow:
 
     async def _abandon(self, failure: OutcomeUnknown) -> None:
         """Fail every accepted batch that has no receipt."""
+        if self.prefix is not None and self._flights:
+            self.prefix.unsettled = _unsettled(self._flights)
+        self._stop_sending(Refused("the record was not sent, since the producer has stopped"))
         self._close_open_batch()
         waiting = [*self._queue]
         self._queue.clear()
@@ -360,7 +374,20 @@ class SendWindow:
 
     def _fail(self, batch: PendingBatch, failure: CuteError) -> None:
         self._unseen.add(batch.fail(failure), failure)
+        self._stop_sending(failure if isinstance(failure, Refused) else Refused(str(failure)))
         self._on_resolved(batch)
+
+    def _stop_sending(self, refusal: Refused) -> None:
+        """With a `prefix`, refuse the queued batches and all later ones."""
+        if self.prefix is not None and self.prefix.refusal is None:
+            self.prefix.refusal = refusal
+            while self._queue:
+                self._fail(self._queue.popleft(), refusal)
+
+
+def _unsettled(flights: Sequence[_InFlightBatch]) -> UnsettledBatches:
+    counts = tuple(flight.batch.count for flight in flights)
+    return UnsettledBatches(flights[0].attempts.cluster, *flights[0].stamp, counts)
 
 
 def _is_sequence_taken(flight: _InFlightBatch, refusal: Refused) -> bool:

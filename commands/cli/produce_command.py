@@ -8,15 +8,13 @@ import re
 import shlex
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, aclosing, contextmanager, nullcontext, suppress
-from functools import partial
-from typing import Any, NamedTuple, get_args
+from contextlib import aclosing, contextmanager, nullcontext, suppress
+from typing import Any, get_args
 
 import click
 
 from ...client import (
     AsyncClient,
-    BatchingProducer,
     CuteError,
     Record,
     StreamExists,
@@ -24,7 +22,7 @@ from ...client import (
 from ...common.written_dates import DateOrder
 from ...replication.model.partitions import base_stream_name
 from ..admin.calls import advisory
-from ..admin.keys import KeyRouter, Records, split_records
+from ..admin.keys import KeyRouter
 from ..admin.tombstones import compaction_caveat, partitions_with_value, tombstone_caveats
 from ..platforms.console import END_OF_INPUT_KEYS
 from ..platforms.paths import with_slashes
@@ -34,6 +32,7 @@ from .key_options import partitioner_option
 from .lines import open_input, read_lines
 from .option_types import LocalPath
 from .output import Counter, progress
+from .produce_batches import BatchedRun, Portion
 from .produce_plan import (
     BATCH_RECORDS_MAX,
     AtomicAppend,
@@ -42,7 +41,9 @@ from .produce_plan import (
     header_notes,
     plan_produce,
 )
+from .produce_resume import RunForgotten, WrongResumePoint, parse_resume_point
 from .produce_totals import ProduceTotals
+from .stop_signals import StopSignals
 from .transfer.fields import FieldExtractor
 from .transfer.line_records import LineRecords
 from .transfer.rows import format_options, open_rows, rows_option
@@ -50,8 +51,6 @@ from .transfer.rows import format_options, open_rows, rows_option
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 """Maximum input size for one atomic batch; the cluster's own limit is lower."""
 _CREATE_EMPTY_S = 5.0
-_UNFLUSHED_BYTES_MAX = 16 * 1024 * 1024
-"""Bound on the input that the producers of several partitions hold together."""
 _DATA_FILE = re.compile(
     r"""[^\s.]\.(?:[ct]sv|(?:nd)?json|jsonl(?:ines)?|txt|log|xml|ya?ml|xlsx?|parquet|avro
                  |gz|zst|bz2|xz|lz4|zip)(?:\.\d+|\*)?$""",
@@ -168,6 +167,13 @@ def _value_advice(text: str) -> str:
 @click.option(
     "--idempotency-key", metavar="K", help="Append all records as one batch, once per key."
 )
+@click.option(
+    "--resume",
+    type=parse_resume_point,
+    metavar="POINT",
+    help="Continue a run that has stopped, at the point that it has printed. A number skips that"
+    " many records.",
+)
 @click.option("--create", is_flag=True, help="Create STREAM if it is missing.")
 @server_option
 @json_option
@@ -185,6 +191,9 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
 
     Prints the count and the first and last offset of the acknowledged records. If they are
     in several partitions, only --json has their offsets.
+
+    After a failure, Ctrl-C or SIGTERM, it says which records are stored, and prints the --resume
+    that stores each of the others once.
     """
     options = ProduceOptions(**given)
     plan = plan_produce(options)
@@ -216,6 +225,8 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
                     print_note(*notes)
                 if tally.count or not isinstance(plan.appends, AtomicAppend):
                     tally.print(as_json=as_json)
+                if not options.is_tombstone:
+                    tally.print_resume_advice("row" if options.is_rows else "record")
         if tally.failure is not None:
             raise tally.failure
         if options.is_tombstone and plan.key is not None:
@@ -257,18 +268,10 @@ async def _delete_everywhere(
         print_note(note)
 
 
-class _Portion(NamedTuple):
-    """The records of the lines that were read together."""
-
-    records: Records
-    size: int
-    """Bytes of those lines."""
-
-
 @contextmanager
 def _open_records(
     options: ProduceOptions, plan: ProducePlan, texts: Sequence[str]
-) -> Iterator[AsyncGenerator[_Portion]]:
+) -> Iterator[AsyncGenerator[Portion]]:
     """Open the input, and yield its records in portions."""
     if options.is_tombstone:
         yield _tombstone(plan)
@@ -293,17 +296,17 @@ def _open_records(
         yield _convert(lines, converter, is_atomic=isinstance(plan.appends, AtomicAppend))
 
 
-async def _tombstone(plan: ProducePlan) -> AsyncGenerator[_Portion]:
-    yield _Portion([Record(None, plan.key, plan.headers)], 0)
+async def _tombstone(plan: ProducePlan) -> AsyncGenerator[Portion]:
+    yield Portion([Record(None, plan.key, plan.headers)], 0)
 
 
 async def _convert(
     lines: AsyncGenerator[list[bytes]], converter: LineRecords, *, is_atomic: bool
-) -> AsyncGenerator[_Portion]:
+) -> AsyncGenerator[Portion]:
     """Yield the records of the lines; with `is_atomic`, as one portion."""
 
-    def portion_of(batch: list[bytes]) -> _Portion:
-        return _Portion(converter.convert(batch), sum(map(len, batch)))
+    def portion_of(batch: list[bytes]) -> Portion:
+        return Portion(converter.convert(batch), sum(map(len, batch)))
 
     try:
         async with aclosing(lines):
@@ -387,7 +390,7 @@ async def _append(
     client: AsyncClient,
     plan: ProducePlan,
     router: KeyRouter,
-    portions: AsyncIterator[_Portion],
+    portions: AsyncIterator[Portion],
     tally: ProduceTotals,
     count_more: Counter,
 ) -> None:
@@ -408,15 +411,35 @@ async def _append(
             )
         tally.add(receipt.stream, range(receipt.first_offset, receipt.last_offset + 1))
     else:
-        new_producer = partial(
-            client.producer,
-            batch_records=plan.appends.batch_records,
-            compression=plan.compression,
-            create=plan.create,
-        )
-        await _append_each(new_producer, router, portions, tally, count_more)
+        run = BatchedRun(client, plan, plan.appends.batch_records, router, tally)
+        await _send_until_stopped(run, plan, portions, tally, count_more)
         if plan.create and not tally.count and tally.failure is None:
             await _create_empty(client, tally.stream)
+
+
+async def _send_until_stopped(
+    run: BatchedRun,
+    plan: ProducePlan,
+    portions: AsyncIterator[Portion],
+    tally: ProduceTotals,
+    count_more: Counter,
+) -> None:
+    """Send the records; if some are left, give `tally` the point at which to resume."""
+    signals = StopSignals()
+    try:
+        with signals.handled():
+            await run.send(portions, count_more, signals)
+    except RunForgotten as forgotten:
+        raise forgotten.error_at(run.point or plan.start) from forgotten
+    except Exception as error:
+        if not isinstance(error, WrongResumePoint) or tally.count:
+            tally.stop_at(run.point)
+        raise
+    if tally.failure is not None:
+        tally.stop_at(run.point)
+    elif signals.number is not None:
+        tally.stop_at(run.point)
+        raise click.exceptions.Exit(128 + signals.number)
 
 
 def _atomic_advice(partition: str) -> str:
@@ -436,46 +459,6 @@ async def _create_empty(client: AsyncClient, stream: str) -> None:
             await client.create_stream(stream, timeout=_CREATE_EMPTY_S)
     except CuteError as error:
         print_note(f"the input is empty; could not create {stream} if it is missing: {error}")
-
-
-async def _append_each(
-    new_producer: Callable[[str], BatchingProducer],
-    router: KeyRouter,
-    portions: AsyncIterator[_Portion],
-    tally: ProduceTotals,
-    count_more: Counter,
-) -> None:
-    """Send the records as they come until the input ends or a record has failed."""
-    unflushed_bytes = 0
-    async with AsyncExitStack() as stack:
-        stack.callback(tally.collect)
-        producers: dict[str, BatchingProducer] = {}
-        route = None
-
-        async def flush() -> None:
-            for producer in producers.values():
-                await producer.flush()
-            tally.collect()
-
-        async for records, size in portions:
-            previous, route = route, await router.route()
-            if previous not in (None, route):  # keys move, and must not overtake their records
-                await flush()
-                if tally.failure is not None:
-                    break
-            for name, batch in split_records(route, records).items():
-                if name not in producers:
-                    producers[name] = await stack.enter_async_context(new_producer(name))
-                tally.wait_for(name, len(batch), await producers[name].send_many(batch))
-            count_more(len(records), size)
-            unflushed_bytes += size
-            if len(producers) > 1 and unflushed_bytes > _UNFLUSHED_BYTES_MAX:
-                await flush()
-                unflushed_bytes = 0
-            tally.collect()
-            if tally.failure is not None:
-                break
-        await flush()
 
 
 async def _collect_lines(lines: AsyncIterator[list[bytes]]) -> list[bytes]:

@@ -14,6 +14,7 @@ from ...client.record import Record, build_record
 from ...common.partitioners import Partitioner
 from ...common.written_dates import DateOrder
 from ..formats.csv_layout import LayoutOptions
+from .produce_resume import ResumePoint
 from .transfer.line_records import parse_separator
 from .transfer.rows import check_format_options
 
@@ -48,6 +49,7 @@ class ProduceOptions:
     is_by_key: bool = False
     partitioner: Partitioner | None = None
     all_partitions: bool = False
+    resume: ResumePoint | None = None
 
     @property
     def layout(self) -> LayoutOptions:
@@ -97,6 +99,8 @@ class ProducePlan:
     """Whether lines keep their carriage returns, and get no notes about their form."""
     headers: Mapping[str, str]
     """The headers of every record."""
+    start: ResumePoint
+    """The records that an earlier run has stored."""
 
 
 def plan_produce(options: ProduceOptions) -> ProducePlan:
@@ -111,6 +115,10 @@ def plan_produce(options: ProduceOptions) -> ProducePlan:
         raise click.UsageError("--date-order needs --time-field")
     if options.all_partitions:
         _check_all_partitions(options, appends)
+    if options.resume is not None and (options.is_tombstone or isinstance(appends, AtomicAppend)):
+        raise click.UsageError(
+            "--resume cannot be used with --tombstone, --if-offset or --idempotency-key"
+        )
     return ProducePlan(
         appends,
         compression=options.compression,
@@ -119,6 +127,7 @@ def plan_produce(options: ProduceOptions) -> ProducePlan:
         separator=None if options.key_sep is None else parse_separator(options.key_sep),
         is_verbatim=options.is_raw or options.is_rows or bool(options.values),
         headers=_plan_headers(options.headers),
+        start=options.resume or ResumePoint(),
     )
 
 

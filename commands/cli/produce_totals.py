@@ -12,7 +12,9 @@ import click
 
 from ...client import CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
 from ...client.iterators import mark_retrieved
+from .changes import print_note
 from .output import print_json
+from .produce_resume import ResumePoint
 
 
 @dataclass(slots=True)
@@ -32,6 +34,8 @@ class ProduceTotals:
     unknown: int = 0
     failure: CuteError | None = None
     """The first failure; an unknown outcome takes precedence over a refusal."""
+    point: ResumePoint | None = None
+    """The point at which the run has stopped early, if it can be resumed there."""
     _waiting: deque[tuple[str, int, asyncio.Future[list[int]]]] = field(default_factory=deque)
 
     @property
@@ -79,6 +83,13 @@ class ProduceTotals:
         if self.failure is None or (is_unknown and not isinstance(self.failure, OutcomeUnknown)):
             self.failure = failure
 
+    def stop_at(self, point: ResumePoint | None) -> None:
+        """Note that the run has stopped early. Without stored records, a rerun needs no point."""
+        if point is None:
+            print_note(f"cannot be resumed: {self.stream} has become a topic during this run")
+        elif point.stored_count or point.unsettled_count:
+            self.point = point
+
     @property
     def found_no_stream(self) -> bool:
         """Whether the stream was missing from the start, so that its error says everything."""
@@ -95,6 +106,8 @@ class ProduceTotals:
             doubts = {"refused": self.refused, "unknown": self.unknown} if self.failure else {}
             if len(self.partitions) > 1:
                 facts["partitions"] = {key: asdict(each) for key, each in self.partitions.items()}
+            if self.point is not None:
+                facts["resume"] = self.point.text
             print_json({"stream": name, **facts, **doubts})
         elif not (self.found_no_stream and sys.stdout.isatty()):
             texts = ("-" if value is None else str(value) for value in facts.values())
@@ -108,3 +121,8 @@ class ProduceTotals:
                 f"{self.refused} refused, {self.unknown} with unknown outcome",
                 err=True,
             )
+
+    def print_resume_advice(self, unit: str) -> None:
+        """Say how to go on after an early stop. `unit` is the input's word for a record."""
+        if self.point is not None:
+            print_note(self.point.advice(unit))

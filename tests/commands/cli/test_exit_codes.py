@@ -78,7 +78,7 @@ async def test_top_level_server_option_selects_the_cluster(node: ScriptedNode) -
     assert (done.code, done.stderr) == (0, "")
 
 
-async def test_interrupted_command_exits_130_quietly(node: ScriptedNode) -> None:
+async def test_interrupted_command_exits_130_without_a_traceback(node: ScriptedNode) -> None:
     process = await start_cute("produce", "s", "--server", node.url)
     assert process.stdin is not None
     process.stdin.write(b"a\n")
@@ -86,7 +86,8 @@ async def test_interrupted_command_exits_130_quietly(node: ScriptedNode) -> None
     process.send_signal(signal.SIGINT)
     async with asyncio.timeout(60):
         _, stderr = await process.communicate()
-    assert (process.returncode, stderr.strip()) == (130, b"")
+    (note,) = stderr.splitlines()
+    assert (process.returncode, note.endswith(b" --resume 1")) == (130, True)
     assert node.values == [b"a"]
 
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import csv
 import io
 import json
+import signal
 from zlib import crc32
 
-from support.command import cute, cute_here
+from support.command import cute, cute_here, start_cute
+from support.waiting import until
 
 from ..compare import View, reader
 from ..contents import stamped
@@ -128,6 +130,34 @@ async def produce_with_key(run: Run) -> None:
     lines = b"\n".join(content.value for content in contents)
     await run.cute("produce", partition.name, "--key", key, "--time-field=at", stdin=lines)
     run.model.write(each_to(partition, contents))
+
+
+@operation(weight=0.5)
+async def resume_produce(run: Run) -> None:
+    """Stop `cute produce` on a topic with SIGTERM, and resume it where it says."""
+    topic = f"resumed-{len(run.model.history)}"
+    await run.create(topic, {"segment.bytes": 16_384, "partitioner": "crc32"}, partitions=3)
+    partitions = run.model.topic(topic)
+    contents, lines = [], []
+    for number in range(30):
+        content = stamped(run.random, Content(b"c%d" % (number % 7), b"", ()))
+        value = b'{"id": "%b", "at": %d}' % (content.key, content.timestamp)
+        contents.append(content._replace(value=value))
+        lines.append(value + b"\n")
+    words = "produce", topic, "--key-field=id", "--time-field=at", "--json"
+    process = await start_cute(*words, "--server", ",".join(run.cluster.urls))
+    process.stdin.write(b"".join(lines[: run.random.randrange(1, 30)]))
+    first = partitions[crc32(contents[0].key) % 3]
+
+    async def has_begun() -> bool:
+        return bool((await run.log.read_page(first.name, 0)).records)
+
+    await until(has_begun)
+    process.send_signal(signal.SIGTERM)
+    await process.wait()
+    stdout, _ = await process.communicate()
+    await run.cute(*words, "--resume", json.loads(stdout)["resume"], stdin=b"".join(lines))
+    run.model.write((partitions[crc32(content.key) % 3], content) for content in contents)
 
 
 @operation()
