@@ -24,7 +24,6 @@ from cute_logger.common.partitioners import DEFAULT_PARTITIONER, Partitioner
 from cute_logger.replication.model.partitions import COPY_RECIPE
 from cute_logger.replication.state.settings import partitioner_of
 
-from ...admin.calls import advisory
 from ...admin.keys import require_whole_stream
 from ...admin.selection import is_topic, required_topics
 from ...admin.state_streams import is_compacted
@@ -176,7 +175,7 @@ class ImportRun:
         elif source is None:
             name = stored_name(self._stream)
             if record.key is not None and not self._has_checked_keys:
-                await self._note_unrouted_keys()
+                await self._check_unrouted_keys()
         else:
             name = await self._partition_for(source, said)
         if self._key_order is not None:
@@ -197,13 +196,20 @@ class ImportRun:
         if self._held_bytes >= HELD_BYTES_MAX:
             await self.send()
 
-    async def _note_unrouted_keys(self) -> None:
+    async def _check_unrouted_keys(self) -> None:
+        """Say that a topic's first partition gets all keys; refuse that if it is compacted."""
         self._has_checked_keys = True
-        if await advisory(is_topic(self._client, self._stream), is_interactive=True):
-            print_note(
-                f"the input names no partitions, so all its keys go to {self._stream}@0."
-                f" {BY_KEY_ADVICE}"
+        await require_latest_state(self._client)
+        if not await is_topic(self._client, self._stream):
+            return
+        unrouted = f"the input names no partitions, so all its keys go to {self._stream}@0"
+        if is_compacted(await self._client.stream(self._stream)):
+            raise click.ClickException(
+                f"{unrouted}. In a compacted topic, later values and tombstones would then not"
+                " replace them. To send each key to its partition, use --by-key for an empty topic,"
+                f" or `cute produce`. To fill only the first partition, name {self._stream}@0"
             )
+        print_note(f"{unrouted}. {BY_KEY_ADVICE}")
 
     async def announce(self, source: str, said: bytes) -> None:
         """Take the first record of the partition `source` ahead of time, in the input's order.

@@ -225,9 +225,10 @@ async def import_(
     changed the key of a skipped record.
 
     A line that names a partition goes to the partition of STREAM with the same number, and any
-    other to the first. With --by-key, a line with a key goes to that key's partition. STREAM must
-    then be empty and have no other writer, and an interrupted import cannot be resumed. It fails if
-    STREAM has no partitioner yet and the input's keys fit another one than murmur2.
+    other to the first; on a compacted topic, that is refused if the line has a key. With --by-key,
+    a line with a key goes to that key's partition. STREAM must then be empty and have no other
+    writer, and an interrupted import cannot be resumed. It fails if STREAM has no partitioner yet
+    and the input's keys fit another one than murmur2.
 
     FILE can also be the output of `kcat -J`; or a location of `cute history`, its folder
     stream=NAME, or one local Parquet file with its columns.

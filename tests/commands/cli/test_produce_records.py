@@ -7,7 +7,7 @@ import json
 import pytest
 
 from cute_logger.client import Record
-from cute_logger.commands.cli import produce_command
+from cute_logger.commands.cli import produce_batches
 from cute_logger.commands.formats.detection import is_exported_record, is_multiline_json
 
 pytestmark = pytest.mark.slow
@@ -76,7 +76,7 @@ async def test_comment_above_json_rows_is_named(shell, comment: bytes) -> None:
 async def test_keys_keep_their_partition_and_order(
     client, shell, monkeypatch, option: str, partitioner: str
 ) -> None:
-    monkeypatch.setattr(produce_command, "_UNFLUSHED_BYTES_MAX", 10)
+    monkeypatch.setattr(produce_batches, "_UNFLUSHED_BYTES_MAX", 10)
     await client.create_stream("s", partitions=3)
     lines = ["no key"]
     expected = {"s@0": [b"no key"], "s@1": [], "s@2": []}

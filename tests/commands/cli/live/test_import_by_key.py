@@ -37,6 +37,19 @@ async def test_plain_export_gets_advice_for_the_shell(node: Any, caplog) -> None
     assert "log.partition" not in done.stderr + caplog.text
 
 
+@pytest.mark.parametrize("way_on", [["topic", "--by-key"], ["topic@0"]])
+async def test_compacted_topic_gets_no_keys_in_the_wrong_partition(node: Any, way_on) -> None:
+    url = node.config.http_url
+    text = jsonl(*({"key": key, "value": "v"} for key in KEYS))
+    async with AsyncClient(url) as log:
+        await log.create_stream("topic", {"cleanup.policy": "compact"}, partitions=3)
+        refused = await cute_here("import", "topic", "--server", url, stdin=text)
+        assert (refused.code, await log.read("topic")) == (1, [])
+        assert ("--by-key" in refused.stderr, "name topic@0" in refused.stderr) == (True, True)
+        done = await cute_here("import", *way_on, "--server", url, stdin=text)
+        assert (done.code, done.stderr, len(await log.read("topic"))) == (0, "", len(KEYS))
+
+
 @pytest.mark.parametrize("partitioner", ["murmur2", "crc32"])
 @pytest.mark.parametrize(
     ("fields", "keyless"),
