@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from .columns import FIELDS, field_named, has_value
 from .csv_layout import columns_in
 from .kcat import KCAT_FIELDS
-from .rows import first_value
+from .rows import FENCE, first_value, is_commented_json
 
 
 class InputFormat(NamedTuple):
@@ -42,6 +42,8 @@ _OTHER_OBJECT: Final = InputFormat("it is an object with other fields", command=
 _LAID_OUT: Final = InputFormat("it is JSON, but not one object per line", is_rows=True)
 _NOT_UTF8: Final = InputFormat("it is not UTF-8", is_rows=True, needs_encoding=True)
 _ARRAY: Final = InputFormat("it is an array, not an object", is_rows=True)
+_FENCED: Final = InputFormat("it marks a Markdown code block: remove both such lines", command="")
+_COMMENT: Final = InputFormat("it is a comment, which JSON cannot have: remove it", command="")
 
 _ADJACENT: Final = re.compile(rb"\}\r?\{")
 _CONTAINER_LINE: Final = re.compile(rb"[0-9]{4}-[0-9-]{5}T\S+ (stdout|stderr) [FP] ")
@@ -60,6 +62,10 @@ def detect_format(line: bytes, *, is_first: bool, text: bytes = b"") -> InputFor
     `text` is the input so far, from this line on. After other records, a command is suggested only
     if it leaves those unchanged.
     """
+    if line.startswith(FENCE.encode()):
+        return _FENCED
+    if is_first and is_commented_json(text):
+        return _COMMENT
     form = _format_of_line(line, is_first=is_first)
     if form in (_LAID_OUT, _NOT_UTF8) and not is_first:
         return form

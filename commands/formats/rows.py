@@ -25,6 +25,8 @@ _LITERAL: Final = re.compile(
 )
 _JSON_AFTER_COMMENT: Final = re.compile(r"(?=(.*))(?>(?:#|//|/\*|--|;).*\s+)++[{\[]")
 """Matches lines of comments and the start of a JSON value; its group is the first line."""
+FENCE: Final = "```"
+"""The start and end of a block of code in Markdown, which is often copied with its content."""
 _BETWEEN: Final = re.compile(r"[ \t\r\n]*")
 _BETWEEN_ELEMENTS: Final = re.compile(r"[ \t\r\n,]*")
 _LINE_END: Final = re.compile(r"[\r\n][ \t\r\n]*")
@@ -39,6 +41,11 @@ def first_value(text: bytes) -> object:
         return json.loads(next(_json_values(StringIO(text.decode(errors="replace")))))
     except InvalidRows, StopIteration:
         return None
+
+
+def is_commented_json(text: bytes) -> bool:
+    """Return whether `text` begins with lines of comments, which a JSON value follows."""
+    return bool(_JSON_AFTER_COMMENT.match(text.decode(errors="replace").lstrip()))
 
 
 def parse_rows(
@@ -60,6 +67,8 @@ def parse_rows(
             "the input begins with a NUL character: it is binary, UTF-32, or UTF-16 without a"
             " byte-order mark. Save it as UTF-8"
         )
+    if beginning.startswith(FENCE):
+        raise InvalidRows(f"the input is a Markdown code block: remove its two lines with {FENCE}")
     if options.header_line is None and _is_json(beginning):
         yield from _json_values(text)
         return
@@ -184,6 +193,7 @@ def _table_rows(reader: _Reader, note: Callable[[str], None], as_records: bool) 
             " To avoid that, remove the spaces around the separators"
         )
     convert = record_converter(names, note) if as_records else dict
+    ends_in_separator = not as_records and len(heading) > 1 and not heading[-1]
     count = empty = 0
     doubts = Doubts(heading)
     for row in reader.rows:
@@ -200,6 +210,8 @@ def _table_rows(reader: _Reader, note: Callable[[str], None], as_records: bool) 
             )
         doubts.examine(row, reader.line, reader.line_number)
         count += 1
+        if ends_in_separator and len(row) == len(names) and not row[-1]:
+            row.pop()
         yield json.dumps(convert(dict(zip(names, row, strict=False))), ensure_ascii=False)
     for text in doubts.notes():
         note(text)

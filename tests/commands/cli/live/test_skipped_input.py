@@ -181,3 +181,19 @@ async def test_repeated_import_succeeds_if_the_stream_is_not_compacted(node, run
     for letters in "aba":
         assert (await run("import", "s", stdin=lines(letters))).code == 0
     assert await values(node) == [*"ab"]
+
+
+@pytest.mark.parametrize(
+    ("command", "text", "cause"),
+    [
+        ("produce --rows", "```csv\nid,name\n7,Ann\n```\n", "Markdown"),
+        ("produce --rows", '```json\n{"id": 7}\n```\n', "Markdown"),
+        ("import --rows", "```\nkey,value\n7,Ann\n```\n", "Markdown"),
+        ("import", '```jsonl\n{"value": "Ann"}\n```\n', "Markdown"),
+        ("import", '// exported today\n{"value": "Ann"}\n', "a comment"),
+    ],
+)
+async def test_lines_around_the_data_are_named(node, run, command, text, cause):
+    name, *options = command.split()
+    done = await run(name, "s", *options, stdin=text.encode())
+    assert (done.code, cause in done.stderr, await values(node)) == (1, True, [])
