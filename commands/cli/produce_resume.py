@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import TYPE_CHECKING, Annotated
 
@@ -54,7 +55,8 @@ class ResumePoint(msgspec.Struct, array_like=True, frozen=True):
         """The argument of `--resume`: a number, if that says everything."""
         if not self.partitions:
             return str(self.count)
-        return urlsafe_b64encode(msgspec.msgpack.encode(self)).decode().rstrip("=")
+        packed = zlib.compress(msgspec.msgpack.encode(self))  # its checksum reveals a bad copy
+        return urlsafe_b64encode(packed).decode().rstrip("=")
 
     def advice(self, unit: str) -> str:
         """Return what is stored and how to go on. `unit` is the input's word for a record."""
@@ -78,8 +80,9 @@ def parse_resume_point(text: str) -> ResumePoint:
     if text.isascii() and text.isdigit():
         return ResumePoint(int(text))
     try:
-        return msgspec.msgpack.decode(urlsafe_b64decode(f"{text}=="), type=ResumePoint)
-    except ValueError as error:
+        packed = zlib.decompress(urlsafe_b64decode(f"{text}=="))
+        return msgspec.msgpack.decode(packed, type=ResumePoint)
+    except (ValueError, zlib.error) as error:
         raise ValueError(
             f"expected a number, or the point that `cute produce` has printed, got {text!r}"
         ) from error

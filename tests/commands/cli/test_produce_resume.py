@@ -195,7 +195,7 @@ async def test_sigterm_does_not_wait_out_an_outage(node: ScriptedNode) -> None:
     assert node.values == [b"a", b"b"]
 
 
-@pytest.mark.parametrize("text", ["", "-1", "²", "row 7", "kgCQx", "kv-Q"])
+@pytest.mark.parametrize("text", ["", "-1", "²", "row 7", "eJybxDABAAHKASM", "eJw"])
 def test_invalid_point_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="expected a number"):
         parse_resume_point(text)
