@@ -149,7 +149,7 @@ class BatchedRun:
     async def _send_records(self, name: str, records: Records) -> None:
         if (resumed := self._resumed.get(name)) is not None:
             compression = self._plan.compression
-            records = await resumed.catch_up(self._client, records, compression, self._tally)
+            records = await resumed.catch_up(self._client, records, compression, self._tally.add)
         if records:
             self._tally.wait_for(name, len(records), await self._producer(name).send_many(records))
 

@@ -16,9 +16,10 @@ from ...client.producer.stored_prefix import UnsettledBatches
 from ...common.units import count_text
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from ...client import AsyncClient
     from ..admin.keys import Records
-    from .produce_totals import ProduceTotals
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -105,9 +106,16 @@ class ResumedPartition:
         return not self._skip_count and self.point.unsettled is None
 
     async def catch_up(
-        self, client: AsyncClient, records: Records, compression: str | None, tally: ProduceTotals
+        self,
+        client: AsyncClient,
+        records: Records,
+        compression: str | None,
+        on_stored: Callable[[str, range], None],
     ) -> Records:
-        """Skip the stored records and resend the unsettled ones; return those never sent."""
+        """Skip the stored records and resend the unsettled ones; return those never sent.
+
+        `on_stored` gets the partition and the offsets of each batch that is settled.
+        """
         skipped = min(self._skip_count, len(records))
         self._skip_count -= skipped
         self._held += records[skipped:]
@@ -126,7 +134,7 @@ class ResumedPartition:
                 ) from conflict
             except PRODUCER_LOST as refusal:
                 raise RunForgotten(str(refusal)) from refusal
-            tally.add(self._name, range(receipt.first_offset, receipt.last_offset + 1))
+            on_stored(self._name, range(receipt.first_offset, receipt.last_offset + 1))
             self.point = PartitionPoint(self.point.count + count, unsettled.without_first())
             del self._held[:count]
         unsent, self._held = self._held, []
