@@ -141,10 +141,10 @@ async def resume_produce(run: Run) -> None:
     contents, lines = [], []
     for number in range(30):
         content = stamped(run.random, Content(b"c%d" % (number % 7), b"", ()))
-        value = b'{"id": "%b", "at": %d}' % (content.key, content.timestamp)
+        value = b'{"customer": "%b", "at": %d}' % (content.key, content.timestamp)
         contents.append(content._replace(value=value))
         lines.append(value + b"\n")
-    words = "produce", topic, "--key-field=id", "--time-field=at", "--json"
+    words = "produce", topic, "--key-field=customer", "--time-field=at", "--json"
     process = await start_cute(*words, "--server", ",".join(run.cluster.urls))
     process.stdin.write(b"".join(lines[: run.random.randrange(1, 30)]))
     first = partitions[crc32(contents[0].key) % 3]
