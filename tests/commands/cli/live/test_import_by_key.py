@@ -31,10 +31,23 @@ async def test_plain_export_gets_advice_for_the_shell(node: Any, caplog) -> None
         await log.create_stream("topic", partitions=3)
         done = await cute_here("import", "topic", "--server", url, stdin=lines())
         assert (await log.stream("topic")).high_watermark == 26
-    assert (done.code, done.stdout) == (0, b"26 records, 0 of them were in already\n")
+    assert (done.code, done.stdout) == (0, b"imported 26 records\n")
     assert ("keys go to topic@0" in done.stderr, "--by-key" in done.stderr) == (True, True)
     assert ("empty stream" in done.stderr, "stay where they are" in done.stderr) == (True, True)
     assert "log.partition" not in done.stderr + caplog.text
+
+
+@pytest.mark.parametrize("way_on", [["topic", "--by-key"], ["topic@0"]])
+async def test_compacted_topic_gets_no_keys_in_the_wrong_partition(node: Any, way_on) -> None:
+    url = node.config.http_url
+    text = jsonl(*({"key": key, "value": "v"} for key in KEYS))
+    async with AsyncClient(url) as log:
+        await log.create_stream("topic", {"cleanup.policy": "compact"}, partitions=3)
+        refused = await cute_here("import", "topic", "--server", url, stdin=text)
+        assert (refused.code, await log.read("topic")) == (1, [])
+        assert ("--by-key" in refused.stderr, "name topic@0" in refused.stderr) == (True, True)
+        done = await cute_here("import", *way_on, "--server", url, stdin=text)
+        assert (done.code, done.stderr, len(await log.read("topic"))) == (0, "", len(KEYS))
 
 
 @pytest.mark.parametrize("partitioner", ["murmur2", "crc32"])
@@ -50,7 +63,7 @@ async def test_each_key_goes_to_its_partition_once(node: Any, partitioner, field
     async with AsyncClient(url) as log:
         await log.create_stream("topic", partitions=3)
         done = await cute_here(*words, stdin=lines(**fields))
-        assert (done.stdout, done.stderr) == (b"26 records, 0 of them were in already\n", "")
+        assert (done.stdout, done.stderr) == (b"imported 26 records\n", "")
         records = await log.read_log("topic", consistency="linearizable")
         for key in KEYS:
             expected = await log.partition("topic", key, partitioner=partitioner)
@@ -120,7 +133,7 @@ async def test_emptied_target_gets_all_records_again(node: Any) -> None:
         await log.create_stream("topic")
         for end in 26, 52:
             done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=lines())
-            assert (done.stdout, done.stderr) == (b"26 records, 0 of them were in already\n", "")
+            assert (done.stdout, done.stderr) == (b"imported 26 records\n", "")
             assert (await log.stream("topic")).high_watermark == end
             await log.trim("topic", end)
 
@@ -139,7 +152,7 @@ async def test_retry_after_a_lost_response_adds_no_duplicates(
     monkeypatch.setattr(HttpPool, "request", lose_response)
     url = node.config.http_url
     done = await cute_here("import", "t", "--create", "--by-key", "--server", url, stdin=lines())
-    assert (done.code, done.stdout, losses) == (0, b"26 records, 0 of them were in already\n", [])
+    assert (done.code, done.stdout, losses) == (0, b"imported 26 records\n", [])
     async with AsyncClient(url) as log:
         assert (await log.stream("t")).high_watermark == 26
 
@@ -189,6 +202,6 @@ async def test_another_number_of_partitions_names_by_key(node: Any, source: str)
     async with AsyncClient(url) as log:
         await log.create_stream("topic", partitions=3)
     done = await cute_here("import", "topic", "--server", url, stdin=lines(stream=source))
-    assert (done.code, done.stdout) == (0, b"26 records, 0 of them were in already\n")
+    assert (done.code, done.stdout) == (0, b"imported 26 records\n")
     for words in "--by-key", "empty stream", "stay where they are", "docs/reference/topics.md":
         assert words in done.stderr

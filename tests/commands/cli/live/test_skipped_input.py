@@ -51,8 +51,9 @@ async def test_import_into_an_emptied_stream_starts_over_and_can_be_resumed(node
     await run("import", "s", stdin=lines("abc"))
     for end in (3, 6):
         await trim(node, end)
-        assert (await run("import", "s", stdin=lines("ab"))).stdout.startswith(b"2 records, 0 of")
-        assert (await run("import", "s", stdin=lines("abc"))).stdout.startswith(b"3 records, 2 of")
+        assert (await run("import", "s", stdin=lines("ab"))).stdout == b"imported 2 records\n"
+        resumed = await run("import", "s", stdin=lines("abc"))
+        assert resumed.stdout.startswith(b"imported 1 record, and skipped 2 ")
         assert await values(node) == [*"abc"]
 
 
@@ -180,3 +181,19 @@ async def test_repeated_import_succeeds_if_the_stream_is_not_compacted(node, run
     for letters in "aba":
         assert (await run("import", "s", stdin=lines(letters))).code == 0
     assert await values(node) == [*"ab"]
+
+
+@pytest.mark.parametrize(
+    ("command", "text", "cause"),
+    [
+        ("produce --rows", "```csv\nid,name\n7,Ann\n```\n", "Markdown"),
+        ("produce --rows", '```json\n{"id": 7}\n```\n', "Markdown"),
+        ("import --rows", "```\nkey,value\n7,Ann\n```\n", "Markdown"),
+        ("import", '```jsonl\n{"value": "Ann"}\n```\n', "Markdown"),
+        ("import", '// exported today\n{"value": "Ann"}\n', "a comment"),
+    ],
+)
+async def test_lines_around_the_data_are_named(node, run, command, text, cause):
+    name, *options = command.split()
+    done = await run(name, "s", *options, stdin=text.encode())
+    assert (done.code, cause in done.stderr, await values(node)) == (1, True, [])
