@@ -5,7 +5,6 @@ stream_pages.py  the pages of one stream
 log_reader.py    one reader's pages of the global order
 merge.py         trimmed records and a page from the nodes, in that order
 restored.py      the records of a deleted stream that `restore-stream` has appended again
-filters.py       the nodes' filters, applied to trimmed records
 copies.py        the copy that belongs to each stream
 partition.py     a partition's trimmed records, and the holes between them
 chain.py         the commits that belong to a partition as it is now

@@ -18,9 +18,10 @@ from cute_logger.replication.model.partitions import split_partition
 from cute_logger.storage.errors import StorageError
 
 from ...backup.location import BackupLocation, Folder, UnreachableLocation, UnreadableFile
+from ...record_filters import ALL_TIMES
 from ..catalog import Catalog, Commit
 from ..cluster import Cluster, has_tombstones
-from .partition import ALL_TIMES, Partition, Step
+from .partition import Partition, Step
 from .prefetch import Prefetcher
 from .scratch import Scratch, remove_abandoned
 

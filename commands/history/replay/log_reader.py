@@ -23,11 +23,11 @@ from cute_logger.client.models.log import stream_number
 from cute_logger.client.partitions import stored_name
 
 from ...admin.state_streams import is_compacted
+from ...record_filters import ALL_TIMES, Predicate, field_names_of, predicate
 from ..cluster import Cluster
 from .copies import FRESH_S, Copies, Copy, first_since, in_parallel, run
-from .filters import Predicate, field_names_of, predicate
 from .merge import Merge, Trimmed, ambiguous_trims
-from .partition import ALL_TIMES, Partition, time_range
+from .partition import Partition, time_range
 from .restored import Restores
 
 _SINGLE_REQUESTS_MAX = 64

@@ -25,8 +25,8 @@ from cute_logger.client.models.log import TRIMMED_ENTRY, TRIMMED_PART, position_
 from cute_logger.client.partitions import stored_name
 from cute_logger.storage.errors import StorageError
 
+from ...record_filters import Predicate
 from .copies import Copy
-from .filters import Predicate
 from .partition import Hole, Partition, time_range
 
 ENTRY_BYTES_MAX = 32 << 20

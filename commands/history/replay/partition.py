@@ -13,6 +13,7 @@ from cute_logger.client import Record
 from cute_logger.client.models.log import stream_number
 from cute_logger.storage.errors import StorageError
 
+from ...record_filters import ALL_TIMES
 from ..catalog import Catalog, Commit, DataFile
 from ..source import content_of
 from .chain import Chain
@@ -20,7 +21,6 @@ from .files import CommitFiles, Downloads
 from .prefetch import COMMITS_MAX, Prefetcher
 from .scratch import Scratch
 
-ALL_TIMES = range(-(2**63), 2**63)
 _OPEN_COMMITS = 2
 
 

@@ -18,11 +18,12 @@ from cute_logger.client.api.read_options import ReadOptions
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.models.log import stream_number
 
+from ...record_filters import ALL_TIMES
 from ..cluster import Cluster
 from ..source import content_of
 from .copies import Copies, in_parallel, run
 from .merge import Trimmed
-from .partition import ALL_TIMES, Hole, Partition
+from .partition import Hole, Partition
 
 _SAMPLE_RECORDS = 100
 """Number of a successor's first records that are compared."""

@@ -19,11 +19,11 @@ from cute_logger.client.models.streams import READ_BYTES
 from cute_logger.common.type_mismatch import TypeMismatch
 
 from ...admin.state_streams import is_compacted
+from ...record_filters import ALL_TIMES, Predicate, field_names_of, predicate
 from ..catalog import Commit
 from ..cluster import Cluster
 from .copies import FRESH_S, Copies, Copy, first_since, read, run
-from .filters import Predicate, field_names_of, predicate
-from .partition import ALL_TIMES, Hole, Partition, time_range
+from .partition import Hole, Partition, time_range
 
 _REMEMBERED_MAX = 10_000
 

@@ -1,4 +1,4 @@
-"""The nodes' filters, applied to records from a location."""
+"""The nodes' filters, applied to records that a command or a replay has read."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cute_logger.replication.streams.search.query import Query
 from cute_logger.replication.streams.search.where import build_items
 from cute_logger.storage.batches.record import StoredRecord
 
-from .partition import ALL_TIMES
+ALL_TIMES = range(-(2**63), 2**63)
 
 Predicate: TypeAlias = Callable[[Record], bool]
 
