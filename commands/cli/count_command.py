@@ -40,7 +40,7 @@ from .filters import (
     terms_argument,
     warn_of_scanned,
 )
-from .global_order.log import warn_of_unmatched_patterns
+from .global_order.log import check_patterns
 from .line_format import LEVEL_COLORS, filter_literal
 from .option_types import Position, PositionType
 from .output import DIM, ColoredText, Paint, colorizer, escape_controls, print_json
@@ -134,7 +134,7 @@ async def count(
     async with connected_client(server) as client:
         warn_of_scanned(groups)
         if is_pattern(stream):
-            await warn_of_unmatched_patterns(client, stream)
+            await check_patterns(client, stream)
         counts = await client.count(stream, step=step_ms, by=by, **options)
         if not counts.entries:
             await explain_no_match(client, stream, groups, options)

@@ -39,6 +39,8 @@ from .connect import (
     stream_argument,
     strict_option,
 )
+from .csv_output import CsvOptions, checked_csv_options, csv_options, printing_csv
+from .current_values import check_current_options, current_option, read_current
 from .filters import (
     Filters,
     build_filters,
@@ -98,6 +100,11 @@ async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str
     return [(name, name) for name in names] or [(stream, None)]
 
 
+async def has_several_partitions(client: AsyncClient, stream: str) -> bool:
+    """Return whether `stream` is a pattern or a whole topic."""
+    return is_pattern(stream) or len(await partitions_of(client, stream)) > 1
+
+
 FORMATS: dict[Format, RecordFormatter] = {
     "value": _as_values,
     "json": _as_json,
@@ -132,7 +139,8 @@ def _choose_format(stream: str, form: Format, *, as_json: bool, append_time: boo
 
 @click.command(
     epilog="Examples: cute read orders --from 2026-01-31T12:00:00Z --max 10        "
-    "cute read logs level=ERROR service!=mail --from -1h --format line"
+    "cute read logs level=ERROR service!=mail --from -1h --format line        "
+    "cute read users country=PT --current --csv > users.csv"
 )
 @stream_argument
 @terms_argument
@@ -151,6 +159,7 @@ def _choose_format(stream: str, form: Format, *, as_json: bool, append_time: boo
 @click.option(
     "is_reverse", "--reverse", "--desc", is_flag=True, help="Print the newest records first."
 )
+@current_option
 @surrounding_options
 @history_option
 @strict_option
@@ -159,6 +168,7 @@ def _choose_format(stream: str, form: Format, *, as_json: bool, append_time: boo
 @_append_time_option
 @format_option
 @json_option
+@csv_options
 @server_option
 @async_command
 async def read(
@@ -175,11 +185,15 @@ async def read(
     count_max: int | None,
     last: int | None,
     is_reverse: bool,
+    is_current: bool,
     history: str | None,
     skip_gaps: bool,
     append_time: bool,
     form: Format,
     as_json: bool,
+    as_csv: bool,
+    fields: tuple[str, ...],
+    is_raw: bool,
     server: str | None,
     **surrounding: Any,
 ) -> None:
@@ -193,24 +207,36 @@ async def read(
 
     A pattern such as 'orders-*' or orders,stock reads several streams in commit order. Numbers in
     --from and --to are then Raft indexes.
+
+    With --current, filters, --from and --to select among the current records, so they never show
+    a value that has been replaced. The records come in commit order.
     """
     start = start or Position()
     if last is not None and is_reverse:
         count_max, last = last if count_max is None else min(last, count_max), None
     groups = parse_terms(terms, is_text=is_text)
     filters = build_filters(groups, level, contains, excludes, ignore_case=ignore_case, key=key)
+    csv = checked_csv_options(as_csv, fields, is_raw=is_raw, has_format=as_json or form != "value")
     form = _choose_format(stream, form, as_json=as_json, append_time=append_time)
-    output = Output(form, count_max, context_counts(**surrounding), is_reverse)
+    output = Output(form, count_max, context_counts(**surrounding), is_reverse, csv)
+    if is_current:
+        check_current_options(
+            start, stop, has_context=output.around is not None, append_time=append_time
+        )
     async with connected_client(server, history) as client:
         warn_of_scanned(groups)
-        if is_pattern(stream):
-            some = read_global_order(
+        if is_current or is_pattern(stream):
+            read_commits = (
+                partial(read_current, has_history=history is not None)
+                if is_current
+                else partial(read_global_order, count_max=count_max)
+            )
+            some = read_commits(
                 client,
                 stream,
                 start,
                 stop,
                 last=last,
-                count_max=count_max,
                 is_reverse=is_reverse,
                 on_gap="skip" if skip_gaps else "raise",
                 **filters,
@@ -233,12 +259,7 @@ async def read(
         ranges = await _look_up_ranges(names, range_of)
         read: ReadPages = partial(client.read_pages, append_time=append_time, **filters)
         is_to_the_end = {end.timestamp, count_max, last} == {None} and not (is_reverse or filters)
-        if start.timestamp is not None and is_to_the_end and history is None:
-            read = partial(_read_pages_since, read, start.timestamp)
-        else:
-            read = partial(read, from_time=start.timestamp, to_time=end.timestamp)
-        if end.timestamp is not None:
-            read = partial(_warn_of_long_search, client, read, end.timestamp)
+        read = _in_time_range(client, read, start, end, is_bulk=is_to_the_end and history is None)
         read = partial(pages_skipping_gaps, read) if skip_gaps else read
         if last is not None:
             newest = await _newest_ranges(read, ranges, start.timestamp, last)
@@ -278,6 +299,18 @@ async def _look_up_ranges(
 
     await for_each([name for name, _ in names], look_up, _LOOKUPS_MAX)
     return {label: found[name] for name, label in names}
+
+
+def _in_time_range(
+    client: AsyncClient, read: ReadPages, start: Position, end: Position, *, is_bulk: bool
+) -> ReadPages:
+    """Limit `read` to the times in `start` and `end`. `is_bulk` says that it wants all the rest."""
+    if start.timestamp is not None and is_bulk:
+        return partial(_read_pages_since, read, start.timestamp)
+    read = partial(read, from_time=start.timestamp, to_time=end.timestamp)
+    if end.timestamp is not None:
+        read = partial(_warn_of_long_search, client, read, end.timestamp)
+    return read
 
 
 async def _read_pages_since(
@@ -367,10 +400,20 @@ class Output(NamedTuple):
     count_max: int | None
     around: ContextCounts | None
     is_reverse: bool
+    csv: CsvOptions | None = None
+    """If given, it replaces `form`."""
 
     async def print(self, client: AsyncClient, stream: str, found: Found) -> int:
         """Print the records, with those around them if wanted; return the number of matches."""
-        render = FORMATS[self.form]
+        if self.csv is None:
+            return await self._print(FORMATS[self.form], client, stream, found)
+        has_streams = await has_several_partitions(client, stream)
+        async with printing_csv(self.csv, has_streams=has_streams) as add_rows:
+            return await self._print(add_rows, client, stream, found)
+
+    async def _print(
+        self, render: RecordFormatter, client: AsyncClient, stream: str, found: Found
+    ) -> int:
         if self.around is None:
             return await print_all(render, found, self.count_max)
         surroundings, count = ContextReader(client, stream, self.around), 0
@@ -378,17 +421,19 @@ class Output(NamedTuple):
         async with aclosing(groups):
             async for label, records, is_apart in groups:
                 count += 1
-                if is_apart and self.form != "json":  # each line of that must be JSON
+                if is_apart and self.form != "json" and self.csv is None:  # those have only records
                     sys.stdout.buffer.write(b"--\n")
                 sys.stdout.buffer.write(render(records, label))
                 sys.stdout.buffer.flush()
         return count
 
 
-async def print_all(render: RecordFormatter, found: Found, left: int | None = None) -> int:
+async def print_all(
+    render: RecordFormatter, found: Found, left: int | None = None, *, title: str = "read"
+) -> int:
     """Print the records, `left` of them at most, and return how many there were."""
     count, is_read = 0, sys.stdout.isatty()
-    with progress("read", is_wanted=not is_read) as count_more:
+    with progress(title, is_wanted=not is_read) as count_more:
         async with aclosing(found):
             while left != 0 and (part := await anext(found, None)):
                 label, records = part

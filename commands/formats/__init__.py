@@ -1,4 +1,4 @@
-"""Detection and parsing of the text formats from which records are imported."""
+"""The text formats in which records are imported and exported."""
 
 CHUNK_BYTES = 256 * 1024
 """Size of one read of the input."""

@@ -18,6 +18,7 @@ from cute_logger.client import AsyncClient, CuteError, LogPage, Record
 from cute_logger.client.arguments import checked_patterns
 from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
 from cute_logger.client.global_order.pages import in_pieces
+from cute_logger.client.partitions import topic_name
 
 from ..option_types import Position
 
@@ -48,7 +49,7 @@ async def read_global_order(
 
     `options` are as in `read_log`.
     """
-    await warn_of_unmatched_patterns(client, streams)
+    await check_patterns(client, streams)
     if start.offset is not None and start.offset < 0:
         last = min(-start.offset, last or -start.offset)
     if last is not None:
@@ -175,12 +176,34 @@ async def _first_records(pages: Pages, count: int) -> tuple[list[Record], int]:
     return records[:count], end
 
 
-async def warn_of_unmatched_patterns(client: AsyncClient, streams: str) -> None:
-    """Report on stderr each name or pattern that matches no stream, or the positions of files."""
+async def check_patterns(client: AsyncClient, streams: str) -> None:
+    """Like `warn_of_unmatched_patterns`, for a command that does not wait for new streams.
+
+    Raises UnknownStream for `NAME@*` without that topic, and for a list of names of which none
+    exists. A wildcard in a stream's name may match nothing, since idle streams can be deleted.
+    """
+    given = checked_patterns(streams).split(",")
+    unmatched = await warn_of_unmatched_patterns(client, streams)
+    missing = [each for each in unmatched if "*" not in topic_name(each)]
+    for each in missing:
+        is_required = each.endswith("@*") or missing == given
+        # History can have the records of a deleted stream.
+        if is_required and not (await client.read_log_page(each, limit=1)).records:
+            await client.stream(each.removesuffix("@*"))  # raises, or says what the token lacks
+
+
+async def warn_of_unmatched_patterns(client: AsyncClient, streams: str) -> list[str]:
+    """Report on stderr each name or pattern that matches no stream, or the positions of files.
+
+    Returns those that match no stream.
+    """
+    unmatched = []
     for each in checked_patterns(streams).split(","):
         if not (await client.read_log_page(each, until=0)).streams:
             click.echo(f"cute: no stream matches {each}", err=True)
+            unmatched.append(each)
         elif each.endswith("*"):
             with suppress(CuteError, ValueError):
                 if (await client.read_log_page(f"{each}.positions", until=0)).streams:
                     click.echo(f"cute: {each} includes the .positions of `cute ship`", err=True)
+    return unmatched

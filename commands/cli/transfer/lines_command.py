@@ -1,4 +1,4 @@
-"""`cute export` and `cute import`: a stream's records as lines of JSON, and back.
+"""`cute import`: records from lines of JSON, as `cute export` prints them.
 
     {"offset": 7, "timestamp": 1797547605492, "key": "c7", "value": "…", "headers": {"kind": "new"}}
 
@@ -8,18 +8,13 @@ headers if `headers` cannot represent them all.
 
 from __future__ import annotations
 
-import re
 import sys
-from collections.abc import Iterable
 from contextlib import ExitStack, aclosing, suppress
-from functools import partial
 from itertools import count
 
 import click
-import msgspec
 
-from cute_logger.client import Record, StreamExists
-from cute_logger.client.partitions import stored_name
+from cute_logger.client import StreamExists
 from cute_logger.common.partitioners import Partitioner
 
 from ...formats import LINE_BYTES_MAX
@@ -30,20 +25,13 @@ from ..changes import print_note
 from ..connect import (
     async_command,
     connected_client,
-    consistency_option,
-    history_option,
-    is_pattern,
     json_option,
     server_option,
-    strict_option,
 )
-from ..global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
-from ..global_order.log import read_global_order
 from ..key_options import partitioner_option
-from ..lines import open_input, read_lines, report_file, suggested_command
+from ..lines import open_input, read_lines, suggested_command
 from ..option_types import LocalPath, Position, PositionType
 from ..output import print_json, progress
-from ..read_command import FORMATS, partitions_of, print_all
 from .from_history import import_history, is_history_location
 from .importing import ImportRun, InvalidKcatMessage, InvalidRecord, require_empty
 from .rows import check_format_options, format_options, open_rows
@@ -54,65 +42,6 @@ _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
 """Shell commands that decode the input encodings which `read_lines` supports, for use in suggested
 pipelines.
 """
-_ALL_PARTITIONS = re.compile(r"([^*,@]+)@\*")
-
-
-@click.command(
-    "export",
-    epilog="Examples: cute export orders > orders.jsonl        "
-    "cute export orders | cute import copy --create",
-)
-@click.argument("stream")
-@consistency_option
-@history_option
-@strict_option
-@skip_gaps_option
-@server_option
-@async_command
-async def export(stream: str, history: str | None, skip_gaps: bool, server: str | None) -> None:
-    """Print all records of STREAM as JSON Lines, the input format of `cute import`.
-
-    Each line has the offset, key, value, headers and timestamp. A topic, or a pattern such as
-    'orders-*', is printed in commit order, and each line also names its partition and Raft index.
-    There, the first partition has the topic's own name.
-
-    `cute read --json` prints the same format for a range or a filter.
-    """
-    exported = 0
-    async with connected_client(server, history) as client:
-        if history is None and (topic := _ALL_PARTITIONS.fullmatch(stream)):
-            await client.stream(topic[1])  # a missing topic is an error, unlike an idle pattern
-        if is_pattern(stream) or len(await partitions_of(client, stream)) > 1:
-            if history is not None and not is_pattern(stream):
-                from ...history.replay.client import omit_earlier_topics
-
-                await omit_earlier_topics(client, stream)
-            on_gap = "skip" if skip_gaps else "raise"
-            found = read_global_order(client, stream, Position(), on_gap=on_gap)
-            report_file(await print_all(_as_exported, found))
-            return
-        read: ReadPages = (
-            partial(pages_skipping_gaps, client.read_pages) if skip_gaps else client.read_pages
-        )
-        with progress("exported", is_wanted=not sys.stdout.isatty()) as count_more:
-            async with aclosing(read(stream)) as pages:
-                async for page in pages:
-                    text = FORMATS["json"](page.records)
-                    sys.stdout.buffer.write(text)
-                    exported += len(page.records)
-                    count_more(len(page.records), len(text))
-    sys.stdout.buffer.flush()
-    report_file(exported)
-
-
-def _as_exported(records: Iterable[Record], stream: str | None = None) -> bytes:
-    """Format records of the global order with the stored names, as in every earlier export."""
-    return FORMATS["json"](map(_with_stored_name, records))
-
-
-def _with_stored_name(record: Record) -> Record:
-    name = record.stream and stored_name(record.stream)
-    return record if name == record.stream else msgspec.structs.replace(record, stream=name)
 
 
 def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
