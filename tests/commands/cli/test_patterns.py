@@ -186,3 +186,30 @@ async def test_export_continues_when_a_trim_overtakes_it(url: str, monkeypatch, 
         monkeypatch.setattr(AsyncClient, "read_pages", one_by_one)
         done = await cute_here("export", name, "--skip-gaps", "--server", url)
     assert [json.loads(line)["value"] for line in done.stdout.splitlines()] == ["0", "3"]
+
+
+@pytest.mark.parametrize("command", ["export", "export --current", "read", "read --csv", "count"])
+async def test_missing_topic_fails_unless_a_wildcard_may_match_nothing(url, shell, command) -> None:
+    await written(url)
+    for streams, code in {
+        "gone@*": 1,
+        "o-a,gone@*": 1,
+        "gone,lost": 1,
+        "o-a@1,o-a@2": 1,
+        "o-a@*": 0,
+        "o-a,gone": 0,
+        "gone*": 0,
+        "gone*@*": 0,
+    }.items():
+        done = await shell(f"{command} {streams}")
+        assert (done.code, bool(code and done.stdout)) == (code, False), (streams, done.stderr)
+
+
+async def test_topic_that_only_history_has_can_be_exported(url, shell, tmp_path) -> None:
+    await written(url)
+    trim = "stream trim o-a --before latest --yes"
+    for line in f"history copy o-a {tmp_path}", trim, "stream rm o-a --yes":
+        assert (await shell(line)).code == 0
+    done = await shell(f"export o-a@* --history {tmp_path}")
+    assert (done.code, len(done.stdout.splitlines())) == (0, 2), done.stderr
+    assert (await shell(f"export gone@* --history {tmp_path}")).code == 1

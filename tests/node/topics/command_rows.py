@@ -104,6 +104,8 @@ COMMANDS: Table = {
     "count": [Row(run("count NAME"), shows(r"^4\b"), shows(r"^0\b"))],
     "export": [
         Row(run("export NAME"), rows.ALL_RECORDS, rows.NOTHING),
+        reads("export NAME --current"),
+        reads("export NAME --csv"),
         Row(run("export NAME --history FOLDER"), rows.ALL_RECORDS, rows.FIRST_RECORD, copy_history),
     ],
     "get": [
@@ -162,7 +164,12 @@ COMMANDS: Table = {
         Row(run("produce NAME --key-sep :", stdin=KEYED_LINES), rows.SPLIT, rows.NOT_SPLIT),
         Row(run("produce NAME --value v --if-offset 0"), REFUSED, rows.APPENDED_TO_FIRST),
     ],
-    "read": [reads("read NAME"), reads("read NAME --from 0")],
+    "read": [
+        reads("read NAME"),
+        reads("read NAME --from 0"),
+        reads("read NAME --current"),
+        reads("read NAME --csv"),
+    ],
     "search": [
         reads("search NAME by-key --prefix k"),
         reads("search NAME header:a!=b"),
