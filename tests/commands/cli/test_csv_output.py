@@ -28,12 +28,13 @@ NOON = 1_769_860_800_123
 TIME = "2026-01-31T12:00:00.123Z"
 
 GUARDED_TEXTS = [
+    "=1\n",  # in the first row, it can make Gnumeric take the apostrophe for the separator
     *("=1+1", "+351 912 345 678", "-a", "-2+3", "@SUM(A1)", " =1", "\t=1", "\n=1", "＝1", "+5"),
     *("'quoted", "#N/A", "#DIV/0!", "007", "01.50", "12e345", "1E5", "1234567890123456"),
     *("4111 1111 1111 1111", "1,234,567,890,123,456", "0.12345678901234567"),
     *("1.2.3", "3/4", "1-2"),
 ]
-PLAIN_TEXTS = ["Zoë 🍐", "ends a line\n", 'a "fig",\nor two; =1', "a=b", "#1", "e5", "1.2.3.4"]
+PLAIN_TEXTS = ["ends a line\n", "Zoë 🍐", 'a "fig",\nor two; =1', "a=b", "#1", "e5", "1.2.3.4"]
 KEPT_NUMBERS = ["-5", "0", "12.50", "-0.001", "123456789012345", "0.000000000000000012"]
 KEPT_JSON_NUMBERS = [*KEPT_NUMBERS, "1e5", "-1.5E-7", "1.500000000000000000", "1e307"]
 GUARDED_JSON_NUMBERS = [
@@ -225,11 +226,11 @@ def test_rows_are_not_kept_in_memory() -> None:
 
 async def write_awkward_cells(client: AsyncClient) -> list[str]:
     """Write each text as a key and a field, and then the numbers; return all of them."""
-    texts = PLAIN_TEXTS + GUARDED_TEXTS + KEPT_NUMBERS
+    texts = GUARDED_TEXTS + PLAIN_TEXTS + KEPT_NUMBERS
     numbers = KEPT_JSON_NUMBERS + GUARDED_JSON_NUMBERS
     await write(
         client,
-        *(Record(json.dumps({"=é": text, "next": "=1"}), text, timestamp=NOON) for text in texts),
+        *(Record(json.dumps({"=é": text}), text, timestamp=NOON) for text in texts),
         *(Record(f'{{"=é": {number}}}', timestamp=NOON) for number in numbers),
     )
     return texts + numbers

@@ -34,12 +34,6 @@ def values(shell):
     return run
 
 
-@pytest.fixture
-def tiny_windows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(newest_records, "WINDOW_BYTES", 4000)
-    monkeypatch.setattr(newest_records, "CHUNK_BYTES", 1000)
-
-
 async def compact(client: AsyncClient, name: str, offsets: list[int]) -> None:
     async def is_compacted() -> bool:
         return [each.offset for each in (await client.read_page(name, 0)).records] == offsets
@@ -49,7 +43,10 @@ async def compact(client: AsyncClient, name: str, offsets: list[int]) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(5))
-def test_table_agrees_with_a_dict(tiny_windows, seed: int) -> None:
+@pytest.mark.parametrize("count", [5, 500])
+def test_table_agrees_with_a_dict(monkeypatch, seed: int, count: int) -> None:
+    monkeypatch.setattr(newest_records, "WINDOW_BYTES", 4000)
+    monkeypatch.setattr(newest_records, "CHUNK_BYTES", 1000)
     random = Random(seed)
     keys = [None, b"", *(b"%d" % each for each in range(30)), b"k" * 99 + b"1", b"k" * 99 + b"2"]
     headers = [("a", "1"), ("a", None)]
@@ -63,7 +60,7 @@ def test_table_agrees_with_a_dict(tiny_windows, seed: int) -> None:
             stream=random.choice(["t@0", "t@1", "u"]),
             index=offset // 3,
         )
-        for offset in range(random.choice([5, 80, 500]))
+        for offset in range(count)
     ]
     newest = {(each.stream[0], each.key): each for each in records if each.key is not None}
     kept = [each for each in newest.values() if each.value not in (None, b"other")]
@@ -126,7 +123,8 @@ async def test_newest_is_the_last_commit_in_any_partition(client, shell, values)
     assert [row.split(",")[::3] for row in rows] == [['"t@0"', '"a"'], ['"t@1"', '"c"']]
 
 
-async def test_filters_never_revive_an_older_value(client, shell, tiny_windows) -> None:
+async def test_filters_never_revive_an_older_value(client, shell, monkeypatch) -> None:
+    monkeypatch.setattr(newest_records, "WINDOW_BYTES", 1)
     await client.create_stream("s")
     await client.create_index("s", "by-state", "value:/state")
     states = [("a", "open"), ("b", "open"), ("c", "open"), ("a", "paid"), ("d", "open")]
