@@ -45,13 +45,17 @@ def quoted(text: str) -> str:
 
 
 def _spreadsheet_number(text: str) -> str:
+    if len(text) <= DIGITS_MAX and "e" not in text and "E" not in text:  # the usual case
+        return text
     found = _NUMBER.fullmatch(text)
     return text if found and _is_exact(found) else quoted("'" + text)
 
 
 def _spreadsheet_text(text: str) -> str:
+    if text[:1].isalpha() and text.isprintable():  # the usual case
+        return quoted(text)
     if (found := _NUMBER.fullmatch(text)) and found[3] is None:
-        return text if _is_exact(found) else quoted("'" + text)
+        return _spreadsheet_number(text)
     if not text.isprintable():  # Gnumeric refuses a file with control characters
         text = _CONTROL.sub(lambda control: f"\\u{ord(control[0]):04x}", text)
     return quoted("'" + text if _ALTERED.match(text) or _is_long_number(text) else text)
@@ -60,8 +64,6 @@ def _spreadsheet_text(text: str) -> str:
 def _is_exact(number: re.Match[str]) -> bool:
     """Return whether a spreadsheet keeps all digits of a match of `_NUMBER`."""
     whole, fraction, exponent = number.groups("")
-    if len(number[0]) <= DIGITS_MAX and not exponent:
-        return True
     digits = (whole + fraction.rstrip("0")).lstrip("0")
     if len(digits) > DIGITS_MAX or len(exponent) > 5:
         return False
