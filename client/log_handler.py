@@ -200,7 +200,7 @@ class LogHandler(logging.Handler):
         """
         self._stream = checked_stream(stream)
         # Resolved once: when the handler reopens, the directory or the environment may differ.
-        urls, trust = nodes_and_trust(urls, ca)
+        urls, trust = nodes_and_trust(urls, ca, token)
         self._new_client = partial(
             Client,
             urls,

@@ -10,9 +10,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from typing import Any, Final
 
+from ..common.loopback import is_loopback
 from ..common.units import MiB
 from ..replication.model.partitions import PARTITIONS_MAX
-from .addresses import Address, build_url, is_loopback, is_wildcard, parse_address, parse_names
+from .addresses import Address, build_url, is_wildcard, parse_address, parse_names
 from .setting_values import (
     ChangeAction,
     Choice,

@@ -21,6 +21,7 @@ from typing import Final, NoReturn
 
 from ..common.tls.certificates import CHECK_S
 from ..replication.config import Address, address_text
+from ..replication.engine.token_guard import RootTokenMissing
 from ..replication.replica import Replica
 from ..replication.runtime.descriptors import descriptor_shares, limit_for
 from ..replication.runtime.memory import spare_memory_in_crowds, trim_after_bursts
@@ -44,6 +45,7 @@ logger = logging.getLogger(__name__)
 
 EXIT_DONE: Final = 0
 EXIT_REFUSED: Final = 1
+EXIT_BAD_SETTINGS: Final = 2
 EXIT_REPLICA_FAILED: Final = 70
 NEW_NAME_S: Final = 60.0
 """Maximum wait of a new node for its own host name, which may be mistyped."""
@@ -91,7 +93,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
         facts = {"data": config.data, "raft": address_text(config.raft), "error": str(error)}
         logger.error("cannot start", extra=facts)
         await server.close()
-        return EXIT_REFUSED
+        return EXIT_BAD_SETTINGS if isinstance(error, RootTokenMissing) else EXIT_REFUSED
     context.attach(replica)
     replica.logged_status = lambda: assessed_status(context, ANYBODY)
     logger.info(
@@ -233,7 +235,7 @@ async def _recover(context: Context, stop: asyncio.Event) -> Replica:
 
     SIGTERM or SIGINT during recovery exits the process immediately, which is as safe as a crash.
     """
-    config = replica_config(context.config, context.certificates)
+    config = replica_config(context.config, context.certificates, context.access.root_keys)
     config = replace(config, bootstrap_wait_s=context.config.bootstrap_wait / 1000)
     starting = asyncio.ensure_future(Replica.start(config))
     stopping = asyncio.ensure_future(stop.wait())
@@ -283,6 +285,8 @@ def _install_signal_handlers(stop: asyncio.Event, changed: asyncio.Event) -> Non
 def _on_replica_failure(failed: asyncio.Future[BaseException]) -> None:
     if failed.cancelled():
         return
+    if isinstance(failed.result(), RootTokenMissing):  # the engine has logged it
+        _exit(EXIT_BAD_SETTINGS)
     logger.critical("the replica failed", exc_info=failed.result())
     _exit(EXIT_REPLICA_FAILED)
 

@@ -7,10 +7,13 @@ from typing import Any
 
 from ..common.tls.certificates import Certificates
 from ..replication.config import Limits, ReplicaConfig, Timing
+from ..replication.model.root_keys import RootKeys
 from .config import SETTINGS, NodeConfig
 
 
-def replica_config(config: NodeConfig, certificates: Certificates | None = None) -> ReplicaConfig:
+def replica_config(
+    config: NodeConfig, certificates: Certificates | None = None, root_keys: RootKeys | None = None
+) -> ReplicaConfig:
     return ReplicaConfig(
         id=config.id,
         data=config.data,
@@ -21,6 +24,7 @@ def replica_config(config: NodeConfig, certificates: Certificates | None = None)
         http_url=config.http_url,
         rack=config.rack or config.id,
         certificates=certificates,
+        root_keys=RootKeys() if root_keys is None else root_keys,
         timing=Timing(**_values_for(Timing, config)),
         limits=Limits(**_values_for(Limits, config)),
     )

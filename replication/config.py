@@ -9,6 +9,7 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta
 
 from ..common.tls.certificates import Certificates
+from .model.root_keys import RootKeys
 
 KiB = 1 << 10
 MiB = 1 << 20
@@ -113,6 +114,8 @@ class ReplicaConfig:
     """Rack or zone advertised to the other nodes."""
     certificates: Certificates | None = None
     """Certificates for TLS and authentication between nodes; None for plain TCP."""
+    root_keys: RootKeys = field(default_factory=RootKeys)
+    """The node's root tokens; none if it serves everybody."""
     timing: Timing = field(default_factory=Timing)
     limits: Limits = field(default_factory=Limits)
     index_folder: str | None = None

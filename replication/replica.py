@@ -61,6 +61,7 @@ from .engine.cpu_watch import CpuWatch
 from .engine.engine import Engine, Host
 from .engine.forced_recovery import recover_at_startup
 from .engine.memory_watch import MemoryWatch
+from .engine.token_guard import check_at_startup
 from .errors import ReplicationError
 from .model.metrics import Counters
 from .runtime import clock, descriptors, gc_tuning
@@ -105,6 +106,7 @@ class Replica:
             config.http_url,
             config.certificates,
             config.rack,
+            config.root_keys,
         )
         self.resolver = self._peers.resolver
         self.handshake_outcomes = self._peers.handshake_outcomes
@@ -149,8 +151,12 @@ class Replica:
         replica = cls(config, files)
         await replica._open()
         try:
+            recovered = replica._engine.recovered
+            await asyncio.get_running_loop().run_in_executor(
+                None, check_at_startup, recovered, config.root_keys
+            )
             await replica._peers.start(replica._engine)
-        except OSError:
+        except OSError, StorageError:
             await replica._close()
             raise
         replica._engine.core.bootstrap.listen(config.bootstrap_wait_s)

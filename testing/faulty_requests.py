@@ -44,6 +44,7 @@ from ..replication.state.commands import (
     EndTransaction,
     MarkLetters,
     PublishRestore,
+    SetTokenMode,
     Transact,
     TrimStream,
     WorkJobs,
@@ -195,7 +196,7 @@ def _changed_by(command: Command, effects: Effects) -> list[str]:
             return [command.stream]
         case DeleteGroup():
             return [GROUP_PREFIX + command.name]
-        case CreateToken() | DeleteToken():
+        case CreateToken() | DeleteToken() | SetTokenMode():
             return ["a token"]
     groups = [GROUP_PREFIX + group for group in effects.groups]
     return [*effects.streams, *map(base_stream_name, effects.streams), *groups]

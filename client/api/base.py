@@ -11,7 +11,6 @@ from time import monotonic
 from types import TracebackType
 from typing import Self
 
-from ...common.defaults import DEFAULT_SERVERS
 from ...common.health.status import is_starting_alone
 from ..arguments import (
     checked_application_name,
@@ -32,8 +31,9 @@ from ..transport.endpoints import Endpoints, ReadFrom
 from ..transport.freshness import CONSISTENCIES, NO_SESSION, UNBOUNDED, Freshness
 from ..transport.retry import Attempts
 from ..transport.routes import Routes
+from ..transport.schemes import bare_tls_addresses, default_urls, with_tls
 from ..transport.trust import load_ca_context
-from ..transport.urls import with_listed_tls
+from ..transport.urls import split_urls
 from .partial_results import PartialResults
 
 DEFAULT_TIMEOUT_S = 30.0
@@ -43,26 +43,24 @@ _POLL_S = 0.05
 
 
 def nodes_and_trust(
-    urls: Sequence[str] | str | None, ca: str | PathLike[str] | SSLContext | None
+    urls: Sequence[str] | str | None,
+    ca: str | PathLike[str] | SSLContext | None,
+    token: str | None,
 ) -> tuple[list[str], SSLContext | None]:
     """Return the nodes' addresses and the TLS context for a client's arguments.
 
     CUTE_CA belongs to the cluster in CUTE_SERVER, so it does not apply to explicit `urls`, unless
-    one is a bare address that `Client()` reaches by TLS: CUTE_TOKEN must not go there in the clear.
+    one is a bare address that means TLS. In the result, a bare one means TLS only with a context.
     """
-    listed = environ.get("CUTE_SERVER") or DEFAULT_SERVERS
-    listed_ca = environ.get("CUTE_CA") or None
+    has_token, listed_ca = checked_token(token) is not None, environ.get("CUTE_CA") or None
     if urls is None:
-        urls = listed
+        urls = default_urls(has_token=has_token)
         if ca is None:
             ca = listed_ca
-    elif ca is None:
-        scheme = "http" if listed_ca is None else "https"
-        urls = checked_items("urls", urls, str)
-        if secured := with_listed_tls(urls, listed, scheme):
-            urls, ca = secured, listed_ca
-    trust = ca if ca is None or isinstance(ca, SSLContext) else load_ca_context(ca)
-    return checked_items("urls", urls, str), trust
+    urls = [url for text in checked_items("urls", urls, str) for url in split_urls(text)]
+    if ca is None and (secured := bare_tls_addresses(urls, has_token=has_token)):
+        urls, ca = with_tls(urls, secured), listed_ca
+    return urls, ca if ca is None or isinstance(ca, SSLContext) else load_ca_context(ca)
 
 
 class Calls:
@@ -84,11 +82,12 @@ class Calls:
         """Take the arguments of `AsyncClient`."""
         self._timeout = checked_timeout(timeout)
         """Default time limit of a call, in seconds."""
-        urls, trust = nodes_and_trust(urls, ca)
+        token = checked_token(token)
+        urls, trust = nodes_and_trust(urls, ca, token)
         scheme = "http" if trust is None else "https"
-        endpoints = Endpoints(urls, scheme, read_from)
+        endpoints = Endpoints(urls, scheme, read_from, has_token=token is not None)
         self._caller = ClusterCaller(
-            endpoints, trust, checked_token(token), checked_application_name(application_name)
+            endpoints, trust, token, checked_application_name(application_name)
         )
         self._default_consistency = "local" if read_from == "followers" else "linearizable"
         self._routes = Routes(self._caller)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ...common.token_scopes import matches_all, why_groups_are_needed
 from ..arguments import checked_count, checked_items
-from ..errors import Refused
+from ..errors import InvalidRequest, Refused
 from ..models.tokens import TokenInfo, secret_from, tokens_from
 from ..protocol import wire
 from ..transport.call import Call
@@ -19,7 +20,7 @@ class TokenCalls(Calls):
         role: str,
         *,
         streams: Sequence[str] = ("*",),
-        groups: Sequence[str] = ("*",),
+        groups: Sequence[str] | None = None,
         expires_in_ms: int | None = None,
         bytes_per_s: int | None = None,
         requests_per_s: int | None = None,
@@ -28,15 +29,22 @@ class TokenCalls(Calls):
         """Create an access token and return its secret, which cannot be retrieved later.
 
         `role` is `read`, `write` or `admin`. `streams` and `groups` are each a name pattern or a
-        list of them; `*` stands for anything. After OutcomeUnknown, revoke the token and create it
-        again.
+        list of them; `*` stands for anything. If `streams` limits the token, `groups` is required,
+        and `[]` allows none; otherwise it defaults to all. After OutcomeUnknown, revoke the token
+        and create it again.
         """
+        streams = checked_items("streams", streams, str)
+        if groups is None:
+            if role != "admin" and not matches_all(streams):
+                reason = why_groups_are_needed("groups=[]", 'groups="*"')
+                raise InvalidRequest(f"groups: {reason}", facts={"field": "groups"})
+            groups = ("*",)
         if expires_in_ms is not None:
             checked_count("expires_in_ms", expires_in_ms, least=1)
         fields = {
             "name": name,
             "role": role,
-            "streams": checked_items("streams", streams, str),
+            "streams": streams,
             "groups": checked_items("groups", groups, str),
             "expires_in_ms": expires_in_ms,
             "quota": {"bytes_per_s": bytes_per_s, "requests_per_s": requests_per_s},

@@ -3,8 +3,8 @@
 `selection.py` chooses nodes by these facts, and `client/DESIGN.md` defines a node's states.
 
 - A URL that was given stays forever: nodes may advertise addresses this client cannot reach.
-- A URL that was learnt from `/v1/cluster` is used while the cluster lists it. A client that was
-  given only https URLs uses no http one: tokens and records would go in the clear.
+- A URL that was learnt from `/v1/cluster` is used while the cluster lists it, unless tokens or
+  records would go there in the clear against the user's wish (`schemes.py`).
 - A URL is known without its password, so that no message or log line can contain that.
 """
 
@@ -17,6 +17,7 @@ from typing import Literal, TypeAlias, get_args
 
 from ..arguments import checked_choice, checked_items
 from ..errors import NoLeader
+from .schemes import AdvertisedUrls
 from .urls import base_url, split_urls, without_password
 
 ReadFrom: TypeAlias = Literal["followers", "leader"]
@@ -135,7 +136,12 @@ class Endpoints:
     """
 
     def __init__(
-        self, urls: Sequence[str] | str, scheme: str = "http", read_from: ReadFrom | None = None
+        self,
+        urls: Sequence[str] | str,
+        scheme: str = "http",
+        read_from: ReadFrom | None = None,
+        *,
+        has_token: bool = False,
     ) -> None:
         """Take base URLs, or comma-separated lists like CUTE_SERVER; HOST:PORT gets `scheme`.
 
@@ -144,14 +150,14 @@ class Endpoints:
         if read_from is not None:
             checked_choice("read_from", read_from, get_args(ReadFrom))
         self.read_from = read_from
-        texts = checked_items("urls", urls, str)
-        given = [base_url(url, scheme) for text in texts for url in split_urls(text)]
+        written = [url for text in checked_items("urls", urls, str) for url in split_urls(text)]
+        given = [base_url(url, scheme) for url in written]
         if not given:
             raise ValueError("urls: expected the base URL of at least one node")
         self._given = {without_password(url): url for url in given}
         """The URLs as the user gave them, keyed by the same URL without credentials."""
         self.by_url = {url: Endpoint(url, given=True, is_unavailable=False) for url in self._given}
-        self._requires_tls = all(url.startswith("https:") for url in given)
+        self._advertised = AdvertisedUrls(written, scheme, has_token=has_token)
         self.members: dict[str, str] = {}
         """The members' base URLs by their ids."""
         self._members_index = 0
@@ -270,7 +276,7 @@ class Endpoints:
         self._add_endpoint(known)
 
     def _add_endpoint(self, url: str) -> None:
-        if url not in self.by_url and (url.startswith("https:") or not self._requires_tls):
+        if url not in self.by_url and self._advertised.allows(url):
             self.by_url[url] = Endpoint(url, given=False, is_unavailable=True)
 
     def record_response(self, url: str, leader: str | None, term: int = 0) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 _PASSWORD = re.compile(r"://[^/:,@]*:(?!\d+,)[^/@]*@")
@@ -45,26 +44,3 @@ def base_url(url: str, scheme: str = "http") -> str:
         shown = re.sub(r"(?s)^(\s*\w+://)?.*@", r"\1***@", url)
         raise ValueError(f"invalid base URL of a node: expected http://HOST:PORT, got {shown!r}")
     return text
-
-
-def with_listed_tls(urls: Sequence[str], listed: str, scheme: str) -> list[str] | None:
-    """Return `urls` with https for each bare HOST:PORT that the URLs `listed` reach by TLS, and
-    http for the other bare ones; None if there is no such address.
-
-    `scheme` is that of a bare address in `listed`.
-    """
-    secured = {_tls_address(url, scheme) for url in split_urls(listed)} - {None}
-    given = [url for text in urls for url in split_urls(text)]
-    matching = {url for url in given if "://" not in url and _tls_address(url, "https") in secured}
-    if not matching:
-        return None
-    return [base_url(url, "https" if url in matching else "http") for url in given]
-
-
-def _tls_address(url: str, scheme: str) -> tuple[str | None, int] | None:
-    """Return the host and port of a valid URL that uses TLS, else None."""
-    try:
-        parts = urlsplit(base_url(url, scheme))
-    except ValueError:
-        return None
-    return (parts.hostname, parts.port or 443) if parts.scheme == "https" else None

@@ -24,6 +24,8 @@ class RestorePlan:
         """The ways in which the result may differ from what was asked for; `apply` adds some."""
         self.revoked_tokens: list[str] = []
         """The names of the tokens that the restore has left out, since they were revoked later."""
+        self.requires_tokens = False
+        """True if the restored node starts only with a root token."""
 
     def apply(self, recovered: Recovered) -> None:
         """Add what came after the backup. Blocks; raises StorageError, OSError."""

@@ -18,7 +18,7 @@ from cute_logger.common.units import approx_size
 from cute_logger.replication.config import Address, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import NoSpace, Recovery, rebootstrap
 from cute_logger.replication.engine.recovery import Recovered, open_folder
-from cute_logger.replication.state.machine import StateMachine
+from cute_logger.replication.engine.token_guard import require_tokens
 from cute_logger.replication.state.release import release
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
@@ -82,7 +82,7 @@ def build(
             _restore_base(plan, building, node, cluster[node], progress, files)
         ) as recovered:
             plan.apply(recovered)
-            _keep_revocations(plan, recovered.machine, progress)
+            _keep_access_closed(plan, recovered, progress)
             plan.warnings += removal_warnings(recovered.machine)
             state_ms, shared = plan.state_time_ms(recovered.machine), plan.shared_index()
             kept_in = f"{location.url}/{plan.backup.label}"
@@ -96,12 +96,16 @@ def build(
     return done
 
 
-def _keep_revocations(plan: RestorePlan, machine: StateMachine, progress: Progress) -> None:
-    """Remove the tokens that were revoked after the plan's end, and note them in the plan."""
-    revocations = Revocations(machine.tokens, progress)
+def _keep_access_closed(plan: RestorePlan, recovered: Recovered, progress: Progress) -> None:
+    """Apply the revocations and the need for tokens from after the plan's end, and note them."""
+    machine = recovered.machine
+    revocations = Revocations(machine, progress)
     revocations.apply(plan.location, plan.backup, plan.tokens_index(machine))
     plan.revoked_tokens = sorted(revocations.names)
     plan.warnings += revocations.warnings()
+    plan.requires_tokens = revocations.requires_tokens
+    if plan.requires_tokens:
+        require_tokens(recovered)
 
 
 @contextmanager

@@ -3,6 +3,8 @@
 The token that made a mistaken change has often been revoked because of it. A restore to an earlier
 moment therefore leaves out the tokens that the cluster's later backups and archive show as revoked.
 A backup does not say why it lacks a token, so one that a rollback of the disks has lost counts too.
+
+Likewise, data from before the cluster required tokens is restored as requiring them.
 """
 
 from __future__ import annotations
@@ -11,8 +13,10 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 
-from cute_logger.replication.state.commands import DeleteToken
-from cute_logger.replication.state.tokens import Token, TokenTable
+from cute_logger.replication.engine.token_guard import has_protected_data
+from cute_logger.replication.state.commands import DeleteToken, SetTokenMode
+from cute_logger.replication.state.machine import StateMachine
+from cute_logger.replication.state.tokens import Token, TokenMode
 from cute_logger.storage.errors import StorageError
 
 from .archive import Archive
@@ -26,10 +30,12 @@ from .replaying import commands_in
 class Revocations:
     """Removes the tokens that were revoked later from a restored table."""
 
-    def __init__(self, tokens: TokenTable, progress: Progress) -> None:
+    def __init__(self, machine: StateMachine, progress: Progress) -> None:
         self.names: list[str] = []
         """The names of the tokens that were removed."""
-        self._tokens = tokens
+        self.requires_tokens = has_protected_data(machine)
+        """True if the restored state or a later one is known to require tokens."""
+        self._tokens = machine.tokens
         self._progress = progress
         self._failures: list[str] = []
 
@@ -38,7 +44,7 @@ class Revocations:
 
         Blocks. A file that cannot be read is left out, and reported by `warnings`.
         """
-        if not self._valid_tokens():
+        if self.requires_tokens and not self._valid_tokens():
             return
         try:
             if (found := locate_backup(location, backup)) is None:
@@ -92,6 +98,7 @@ class Revocations:
                 self._failures.append(str(error))
                 continue
             with closing(state):
+                self.requires_tokens |= has_protected_data(state.machine)
                 find = state.machine.tokens.find
                 self._remove({each.name for each in self._valid_tokens() if not find(each.digest)})
             return file.raft_index
@@ -109,11 +116,8 @@ class Revocations:
                 self._failures.append(str(piece))
                 continue
             entries = (entry for entry in piece.indexed_entries() if entry.index > index)
-            revoked = {
-                command.name
-                for entry in entries
-                for command in commands_in(entry)
-                if isinstance(command, DeleteToken)
-            }
-            if revoked:
-                self._remove(revoked)
+            for command in (command for entry in entries for command in commands_in(entry)):
+                if isinstance(command, DeleteToken):
+                    self._remove({command.name})
+                elif isinstance(command, SetTokenMode):
+                    self.requires_tokens |= command.mode is TokenMode.REQUIRED

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import click
 
 from ...common.units import parse_duration_ms
+from ..addresses import nodes_first
 from ..bench.case import BATCH_BYTES, Case, Kind
 from ..bench.results import Outcome
 from ..bench.runner import WorkerFailed, measure
@@ -118,7 +119,7 @@ async def bench(
     async with connected_client(server) as client:
         nodes = (await client.cluster()).nodes
     # Members first, to spread the load; their advertised URLs may be unreachable from here.
-    servers = [*dict.fromkeys([node.http for node in nodes if node.http] + server_urls(server))]
+    servers = nodes_first((node.http for node in nodes), server_urls(server))
     outcomes = []
     for case in cases:
         admin = CuteTarget(servers, case)

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...common.defaults import DEFAULT_SERVERS
 from .output import escape_controls
 
 if TYPE_CHECKING:
@@ -177,12 +176,25 @@ def async_command[**P, T](command: Callable[P, Coroutine[Any, Any, T]]) -> Calla
 
 
 def server_urls(server: str | None) -> list[str]:
-    """Return the URLs from `--server`, CUTE_SERVER or the default, in that order."""
-    from ...client.transport.urls import split_urls
+    """Return the URLs from `--server`, CUTE_SERVER or the default, in that order.
 
-    group_server = click.get_current_context().find_root().obj
-    text = server or group_server or os.environ.get("CUTE_SERVER") or DEFAULT_SERVERS
-    return split_urls(text)
+    An address is bare only if it means plain HTTP. Raises click.UsageError for an invalid URL.
+    """
+    from ...client.transport.schemes import default_urls
+    from ...client.transport.urls import split_urls
+    from ..addresses import has_token, with_schemes
+
+    text = named_servers(server)
+    try:
+        return with_schemes(split_urls(text) if text else default_urls(has_token=has_token()))
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+
+
+def named_servers(server: str | None) -> str | None:
+    """Return the text of `--server` or CUTE_SERVER; None if the user has named no nodes."""
+    group_server: str | None = click.get_current_context().find_root().obj
+    return server or group_server or os.environ.get("CUTE_SERVER") or None
 
 
 def command_name() -> str:

@@ -12,7 +12,9 @@ import click
 from ...client.api.clients import ClientReportCalls
 from ...client.api.tokens import TokenCalls
 from ...client.errors import CuteError
+from ...client.internal import set_tokens_required
 from ...common.moments import moment_text
+from ...common.token_scopes import matches_all, why_groups_are_needed
 from ...common.units import parse_period_ms, parse_size
 from ..admin.tokens import TokenRequest, declare_token, token_differences
 from .connect import (
@@ -31,11 +33,14 @@ def _split_names(text: str) -> list[str]:
     return [name.strip() for name in text.split(",") if name.strip()]
 
 
-@click.group(epilog="Example: cute token create billing --role write --streams 'orders*'")
+@click.group(
+    epilog="Example: cute token create billing --role write --streams 'orders*' --groups billing"
+)
 def token() -> None:
     """Create, list and revoke the tokens that clients authenticate with.
 
-    Nodes require tokens once root_token_file is set.
+    Nodes require tokens once root_token_file is set. When all have it, none starts without it
+    until `cute token off`.
     """
 
 
@@ -58,9 +63,8 @@ def token() -> None:
 )
 @click.option(
     "--groups",
-    default="*",
-    show_default=True,
-    help="Comma-separated patterns of groups and named producers.",
+    help="Comma-separated patterns of groups and named producers; '' for none. Required if"
+    " --streams limits the token. Default otherwise: all.",
 )
 @click.option("--expires", metavar="TIME", help="Lifetime of the token, such as 90d or 12h.")
 @click.option("--bytes-per-s", metavar="SIZE", help="Limit on bytes sent and received, per node.")
@@ -83,7 +87,7 @@ async def create(
     name: str,
     role: str,
     streams: str,
-    groups: str,
+    groups: str | None,
     expires: str | None,
     bytes_per_s: str | None,
     requests_per_s: int | None,
@@ -106,12 +110,18 @@ async def create(
         name,
         role,
         streams=_split_names(streams),
-        groups=_split_names(groups),
+        groups=["*"] if groups is None else _split_names(groups),
         expires_in_ms=expires_in_ms,
         bytes_per_s=bytes_max,
         requests_per_s=requests_per_s,
     )
+    lacks_groups = groups is None and role != "admin" and not matches_all(request.streams)
+    refusal = click.UsageError("missing --groups: " + why_groups_are_needed("''", "'*'"))
+    if lacks_groups and not (if_missing or is_dry):
+        raise refusal
     async with responding_client(ClientReportCalls, server) as client:
+        if lacks_groups and await token_differences(client, request) is None:
+            raise refusal  # only a token that exists already may be declared without them
         if is_dry:
             differences = await token_differences(client, request)
             if differences is None:
@@ -201,3 +211,33 @@ async def revoke(name: str, server: str | None, as_json: bool) -> None:
     async with responding_client(TokenCalls, server) as client:
         await client.revoke_token(name)
     print_result({"name": name, "revoked": True}, f"{name} revoked", as_json=as_json)
+
+
+@token.command(epilog="Example: cute token off")
+@server_option
+@json_option
+@async_command
+async def off(server: str | None, as_json: bool) -> None:
+    """Allow nodes to run without a root token, and so to serve all data to everybody.
+
+    Each node checks tokens until you remove its root_token_file and restart it.
+    """
+    async with responding_client(TokenCalls, server) as client:
+        await set_tokens_required(client, is_required=False)
+    text = "tokens are off: now remove root_token_file from each node, and restart it"
+    print_result({"requires_tokens": False}, text, as_json=as_json)
+
+
+@token.command(epilog="Example: cute token on")
+@server_option
+@json_option
+@async_command
+async def on(server: str | None, as_json: bool) -> None:
+    """Undo `cute token off`, while all nodes still have a root token.
+
+    A cluster without tokens needs no command: give each node a root_token_file.
+    """
+    async with responding_client(TokenCalls, server) as client:
+        await set_tokens_required(client, is_required=True)
+    text = "tokens are on: no node starts without a root token"
+    print_result({"requires_tokens": True}, text, as_json=as_json)

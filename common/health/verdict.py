@@ -38,6 +38,7 @@ CODES: Final = (
     "links_full",
     "dead_letters",
     "internal_addresses",
+    *("tokens_off", "token_groups"),
     *("two_voters", "log_lines", "log_retention"),
     *("group_gap", "group_partitions", "group_retention", "group_waiting"),
     *("never_verified", "verified"),

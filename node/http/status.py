@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from cute_logger.common.health.status import MEMORY_LIMIT, ClusterInfo, LimitInfo
+from cute_logger.replication.state.tokens import TokenMode
 
 from ..requests.activity.slow_readers import slow_readers
 from ..requests.admission.access import EXPIRES_SOON_MS, Caller
@@ -64,6 +65,7 @@ def _with_server_facts(status: ClusterInfo, context: Context) -> ClusterInfo:
         expiring_tokens=expiring,
         short_lived_tokens=context.access.short_lived(expiring),
         replaced_tokens=replaced,
+        tokens_are_off=context.live_replica().tokens.mode is TokenMode.WAIVED,
         overload=load.overload(),
         slow_readers=slow_readers(context.responses, context.activity),
         polls=slot_usage(len(context.readers), config.polls_max, context.readers.streams),

@@ -27,13 +27,14 @@ from ..state.commands import (
     ForgetOffset,
     PublishRestore,
     RecordAction,
+    SetTokenMode,
     TrimStream,
 )
 from ..state.idempotency_keys import body_digest
 
 ACTIONS: Final = (
     *(CreateStream, AlterStream, AddPartitions, TrimStream, DeleteStream, PublishRestore),
-    *(CreateIndex, DropIndex, DeleteGroup, ForgetOffset, CreateToken, DeleteToken),
+    *(CreateIndex, DropIndex, DeleteGroup, ForgetOffset, CreateToken, DeleteToken, SetTokenMode),
 )
 """The commands that carry out an action. Others that its task proposes are only preparations."""
 

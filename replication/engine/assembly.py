@@ -48,4 +48,5 @@ def assemble(
         files=files,
         limits=config.limits,
         measures=measures,
+        root_keys=config.root_keys,
     )

@@ -81,6 +81,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """The sender's rack, if it has one."""
     opening: Opening | None = None
     """The sender's log at its start; None from the previous release."""
+    root_proofs: tuple[bytes, ...] = ()
+    """Proof of each of the sender's root tokens (`RootKeys`); from `levels.TOKEN_MODES` on."""
 
     @property
     def is_empty(self) -> bool:

@@ -25,7 +25,7 @@ from ..model.partitions import PARTITIONS_MAX
 from ..model.restores import Label, Piece, StreamOutline
 from ..model.types import DoneJobs, LeasedJobs, ReturnedJobs
 from .compacted_run import CompactedRun
-from .tokens import Token
+from .tokens import Token, TokenMode
 
 Timestamp: TypeAlias = Annotated[int, Meta(ge=-NUMBER_MAX - 1, le=NUMBER_MAX)]
 _Body: TypeAlias = Annotated[bytes, Meta(max_length=BODY_BYTES_MAX)]
@@ -239,6 +239,13 @@ class CreateToken(msgspec.Struct, frozen=True, array_like=True, tag=18):
 
 class DeleteToken(msgspec.Struct, frozen=True, array_like=True, tag=19):
     name: str
+    timestamp: Timestamp
+
+
+class SetTokenMode(msgspec.Struct, frozen=True, array_like=True, tag=65):
+    """Record whether the data requires tokens. From feature level 10 on."""
+
+    mode: TokenMode
     timestamp: Timestamp
 
 
@@ -486,6 +493,7 @@ Command: TypeAlias = (
     | Tick
     | CreateToken
     | DeleteToken
+    | SetTokenMode
     | EndSegment
     | OfferJobs
     | WorkJobs

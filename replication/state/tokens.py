@@ -7,6 +7,7 @@ A slow password hash would gain nothing: 256 random bits cannot be guessed.
 from __future__ import annotations
 
 from collections import OrderedDict
+from enum import Enum
 from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
@@ -22,6 +23,22 @@ Role: TypeAlias = Literal["read", "write", "admin"]
 Digest: TypeAlias = Annotated[bytes, Meta(min_length=32, max_length=32)]
 EXPIRED_TOKENS_MAX: Final = 10_000
 """Number of dropped tokens that are remembered. Apply depends on it: a change needs a new level."""
+AUDIT: Final = "_audit"
+"""Name of the audit stream, which only nodes with a root token write."""
+
+
+class TokenMode(Enum):
+    """Whether a node may serve this data without a root token; see `engine/token_guard.py`."""
+
+    OPEN = "open"
+    REQUIRED = "required"
+    WAIVED = "waived"
+
+
+class TokenModeRow(msgspec.Struct, frozen=True, array_like=True, tag=65):
+    """Checkpoint section of the mode; omitted if that is OPEN."""
+
+    mode: TokenMode
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -59,6 +76,7 @@ class TokenTable:
     """All tokens, in order of creation, and the expired ones that were dropped last."""
 
     def __init__(self) -> None:
+        self.mode = TokenMode.OPEN
         self._by_digest: dict[bytes, Token] = {}
         self._expired: OrderedDict[bytes, ExpiredToken] = OrderedDict()
 
@@ -103,6 +121,9 @@ class TokenTable:
 
     def load(self, tokens: list[Token]) -> None:
         self._by_digest = {token.digest: token for token in tokens}
+
+    def load_mode(self, row: TokenModeRow) -> None:
+        self.mode = row.mode
 
     def dump_expired(self) -> list[ExpiredToken]:
         return list(self._expired.values())

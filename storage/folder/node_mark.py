@@ -61,6 +61,8 @@ class NodeMark(msgspec.Struct, frozen=True, kw_only=True):
     """Ids of the clusters that may not fence this node, by an operator's decision."""
     rollback: str | msgspec.UnsetType = msgspec.UNSET
     """The evidence that the disk was rolled back, until the node has rejoined."""
+    was_protected: bool | msgspec.UnsetType = msgspec.UNSET
+    """True if tokens have protected this data at a feature level whose state cannot record that."""
 
 
 def first_disk_id(disk_id: str) -> str:

@@ -14,6 +14,9 @@ from typing import Final, TextIO
 
 import click
 
+from cute_logger.commands.addresses import usable_urls
+from cute_logger.commands.cli.connect import server_urls
+
 from ...client.transport.urls import mask_passwords
 from ...commands.cli.connect import ca_option, connected_client, json_option, token_option
 from ...commands.cli.output import print_json
@@ -160,7 +163,13 @@ async def _nodes_of(server: str) -> list[str]:
         raise click.ClickException(
             f"{', '.join(away)} cannot be reached: the drill needs a healthy cluster"
         )
-    return [node.http for node in nodes if node.http is not None]
+    urls = usable_urls((node.http for node in nodes), server_urls(server))
+    if plain := [node.id for node in nodes if node.http not in urls]:
+        raise click.ClickException(
+            f"{', '.join(plain)} can be reached only without TLS: to allow that, name a node as"
+            " http://HOST:PORT"
+        )
+    return urls
 
 
 def _chosen_faults(faults: str, *, is_gentle: bool) -> list[str]:

@@ -82,7 +82,7 @@ async def test_creating_needs_the_right_to_write_and_is_audited_once(tmp_path: P
         ProcessCluster.running(tmp_path, root_token=root) as nodes,
         AsyncClient(nodes.urls, token=root) as admin,
     ):
-        token = await admin.create_token("shop", "write", streams=["orders"])
+        token = await admin.create_token("shop", "write", streams=["orders"], groups=["*"])
         url = nodes.url(await nodes.leader())
         assert (await post(url, "stock/records?create=1", token))["status"] == 403
         async with AsyncClient(url, token=token) as shop:

@@ -51,7 +51,7 @@ async def test_tls_and_a_token_for_one_stream(tmp_path: Path) -> None:
         connect = partial(Client, cluster.urls[0], ca=cluster.variables["CUTE_CA"])
         with connect(token=ROOT_TOKEN) as root:
             root.create_stream("orders")
-            token = root.create_token("shop", "write", streams="orders")
+            token = root.create_token("shop", "write", streams="orders", groups=["*"])
         with connect(token=token, read_from="followers") as log:
             await until_followers_serve(cluster, partial(read_own_writes, log), ROOT_TOKEN)
 

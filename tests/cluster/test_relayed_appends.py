@@ -172,9 +172,11 @@ async def test_same_appends_get_the_same_responses_at_every_node(tmp_path: Path,
         await cluster.leader()
         async with AsyncClient(cluster.urls, token=ROOT, timeout=DEADLINE_S) as log:
             tokens = {
-                "writer": await log.create_token("writer", "write", streams=["to-*"]),
+                "writer": await log.create_token("writer", "write", streams=["to-*"], groups=["*"]),
                 "reader": await log.create_token("reader", "read"),
-                "stranger": await log.create_token("stranger", "write", streams=["other"]),
+                "stranger": await log.create_token(
+                    "stranger", "write", streams=["other"], groups=["*"]
+                ),
             }
             _, got, _ = await http("POST", f"{cluster.urls[0]}/v1/producers", headers=AS_ROOT)
             producer = {"id": got["id"], "epoch": got["epoch"]}

@@ -35,7 +35,9 @@ KEPT: Final = ("_audit", "_backups", "topic", "topic@1", "failed")
 
 async def act(client: AsyncClient) -> None:
     """Perform actions that `_audit` records; only nodes with a root token write that stream."""
-    await client.create_token("till", "write", streams=("orders",), bytes_per_s=10_000)
+    await client.create_token(
+        "till", "write", streams=("orders",), groups=["*"], bytes_per_s=10_000
+    )
     await client.create_stream("gone")
     await client.delete_stream("gone")
 

@@ -28,7 +28,7 @@ async def test_lines_arrive_after_odd_ones_and_a_restart(tmp_path) -> None:
         asyncio.timeout(120),
     ):
         await log.create_stream("logs", {"max.message.bytes": 2000})
-        token = await log.create_token("shipper", "write", streams=["logs"])
+        token = await log.create_token("shipper", "write", streams=["logs"], groups=["*"])
         with shipping(partial(syslog_ng, tmp_path, cluster.urls[0]), token) as (devices, _):
             devices.sendall(b"".join(odd))
             while (await log.stream("logs")).high_watermark < len(odd):

@@ -278,7 +278,9 @@ async def test_auditor_checks_every_node_with_tls_and_a_read_token(tmp_path) -> 
         async with AsyncClient(cluster.urls, ca=ca, token="the-root-token") as log:
             await log.create_stream("audit", {"immutable": True}, partitions=3)
             await log.produce("audit@2", odd)
-            token = await log.create_token("auditor", "read", streams=["audit", "_audit"])
+            token = await log.create_token(
+                "auditor", "read", streams=["audit", "_audit"], groups=["*"]
+            )
             await log.produce("audit", "one")
             variables = {"CUTE_CA": ca, "CUTE_TOKEN": token}
             for name in "_audit", "audit":

@@ -351,7 +351,7 @@ async def test_a_tenant_learns_of_the_limit_but_not_of_other_streams(cluster) ->
         await root.create_stream("orders")
         await append_keys(node, range(200))
         set_limit(node, FULL)
-        token = await root.create_token("tenant", role="write", streams=["own"])
+        token = await root.create_token("tenant", role="write", streams=["own"], groups=["*"])
     await node.until(lambda: usage(node).owner == {"stream": "orders"})
     headers = {"Authorization": f"Bearer {token}"}
     status = await node.call("GET", "/v1/cluster", status=200, headers=headers)

@@ -54,7 +54,7 @@ async def fill(url: str, token: str) -> str:
         await log.produce(LONG, Record("a", key="k" * 5000, headers={"h" * 300: "v" * 3000}))
         await log.commit_offset(LONG, LONG, 0)
         await log.produce("jobs", [Record(text, headers={"to": "ann"}) for text in JOBS])
-        reader = await log.create_token("reader", "read", streams=["jobs*"])
+        reader = await log.create_token("reader", "read", streams=["jobs*"], groups=["*"])
         for number in range(GROUPS):
             await log.commit_offset(f"group-{number}", "indexed", number % 20)
     place = "/v1/groups/mailers/streams/jobs/jobs"

@@ -270,6 +270,12 @@ KINDS: Final = {
         "settings",
         "Doctor uses a forwarded local port, and cannot resolve the nodes' names.",
     ),
+    "tokens_off": Kind(
+        "note", "root-token", "Tokens were turned off, but a node still has a root token."
+    ),
+    "token_groups": Kind(
+        "note", "root-token", "Doctor finds tokens for some streams that may use all groups."
+    ),
     "two_voters": Kind("note", "peer-down", "There are two voters, so neither may fail."),
     "log_lines": Kind("note", "log-lines", "A node has changed or refused log lines."),
     "log_retention": Kind(

@@ -17,6 +17,7 @@ from cute_logger.common.units import check_not_months, count_text
 from cute_logger.storage.errors import StorageError
 
 from ....common.platforms import require_unix
+from ...addresses import nodes_first
 from ...backup.archive import Archive, archives_in
 from ...backup.catalog import (
     UNUSED_S,
@@ -123,7 +124,7 @@ async def create(
             given = await identify_nodes(client, server_urls(server), info)
         if learner := avoided_learner(info, given):
             _warn(f"learner {learner} is behind or has a slow disk, so another node is preferred")
-        urls = [*preferred_nodes(info, given), *server_urls(server)]
+        urls = nodes_first(preferred_nodes(info, given), server_urls(server))
         async with connected_client(",".join(urls)) as client:
             await check_predecessors(client, predecessors)
             with byte_progress("copying") as bar:

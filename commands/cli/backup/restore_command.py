@@ -97,7 +97,8 @@ def restore(
 
     With an archive (`cute backup follow`), restores exactly the state at --until. The default is
     the archive's end, which includes any mistaken deletion. A point in a gap is refused.
-    Tokens stay revoked if a later backup or the archive has their revocation.
+    Tokens stay revoked if a later backup or the archive has their revocation. Data that required
+    tokens still does: start the nodes with a root token, which may be a new one.
 
     Without one, --until restores the newest backup before that point, plus the next backup's
     records up to that point. Group offsets and settings come from the earlier backup, and anything
@@ -149,6 +150,8 @@ def restore(
     if plan.revoked_tokens:
         names = ", ".join(plan.revoked_tokens)
         report.lines += [f"left out the tokens that have been invalidated since: {names}"]
+    if plan.requires_tokens:
+        report.lines += ["this data requires tokens: give the nodes a root token, old or new"]
     if as_json:
         print_json(report.facts)
     else:
@@ -166,6 +169,7 @@ class _Report:
             "backup": backup_json(backup),
             "lacking": [],
             "revoked_tokens": plan.revoked_tokens,
+            "requires_tokens": plan.requires_tokens,
         }
         self.lines = [
             f"restored backup {time_text(backup.timestamp)} of cluster {backup.cluster_id}",

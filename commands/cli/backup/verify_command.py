@@ -8,11 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cute_logger.common.defaults import DEFAULT_SERVERS
 from cute_logger.common.units import count_text
 
 from ...backup.location import BackupLocation, parse_location
-from ..connect import FIRST_CONTACT_S, create_client, json_option, server_option, server_urls
+from ..connect import (
+    FIRST_CONTACT_S,
+    create_client,
+    json_option,
+    named_servers,
+    server_option,
+)
 from ..output import ByteBar, byte_progress, print_result
 from .options import report_errors, url_argument
 from .owners import known_owner, owner_option
@@ -85,12 +90,11 @@ async def _report_to_cluster(
     from cute_logger.client import CuteError
     from cute_logger.client.api.backups import BackupCalls
     from cute_logger.client.api.base import Calls
-    from cute_logger.client.transport.urls import split_urls
     from cute_logger.replication.levels import NEWEST_LEVEL
 
     from ...backup.verify import report_verification
 
-    is_named, known = server_urls(server) != split_urls(DEFAULT_SERVERS), len(found.damages)
+    is_named, known = named_servers(server) is not None, len(found.damages)
     try:
         async with create_client(Calls, server) as client:
             info = await client.cluster(timeout=FIRST_CONTACT_S if is_named else LOCAL_CONTACT_S)

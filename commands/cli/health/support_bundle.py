@@ -25,7 +25,7 @@ from cute_logger.node.config import SETTINGS
 from cute_logger.replication.levels import build_version
 
 from ....client.api.streams import StreamCalls
-from ....client.transport.urls import without_password
+from ....client.transport.urls import base_url, without_password
 from ...health.diagnosis import build_report
 from ...health.survey import Survey, tls_context
 from ..connect import async_command, describing_client, server_option, server_urls
@@ -74,7 +74,7 @@ async def support_bundle(
     for url, answer in _responses(survey).items():
         name = url.split("//")[-1].replace(":", "-").replace("/", "-")
         found[f"{name}/cluster.json"] = _encode_json(answer)
-        found[f"{name}/metrics.txt"] = await _fetch_url(f"{given.get(url, url)}/metrics")
+        found[f"{name}/metrics.txt"] = await _fetch_url(f"{base_url(given.get(url, url))}/metrics")
     for path in configs:
         found[f"settings/{Path(path).name}"] = _encode_json(_read_settings(path))
     for path in logs:

@@ -8,9 +8,11 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
+from cute_logger.common.loopback import is_loopback
+
 from ....common.client_names import CLIENT_PORT_HEADER
 from ....common.uploads import UPLOADS_HEADER, format_sizes, parse_sizes
-from ...addresses import Address, is_loopback, parse_address
+from ...addresses import Address, parse_address
 from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import invalid
 from ...requests.queries import Query, WriteQuery

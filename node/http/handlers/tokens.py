@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from cute_logger.common.token_scopes import matches_all, why_groups_are_needed
 from cute_logger.replication.errors import UnknownToken
 from cute_logger.replication.runtime.steps import in_steps
 from cute_logger.replication.state.tokens import Role, Token
@@ -51,11 +52,17 @@ class TokenBody(msgspec.Struct, forbid_unknown_fields=True):
     """Patterns of the streams that the token may use, in which `*` matches anything; by default
     all. No pattern matches a system stream, but a `read` token may name `_audit`."""
     groups: Patterns | UnsetType = UNSET
-    """Patterns of the groups and producer names that the token may use."""
+    """Patterns of the groups and producer names that the token may use; `[]` for none. Required
+    if `streams` limits the token, and otherwise by default all."""
     expires_in_ms: Annotated[int, Meta(ge=1, le=2**47)] | UnsetType | None = UNSET
     """The token's lifetime in ms; by default unlimited."""
     quota: QuotaBody | UnsetType | None = UNSET
     """The token's rate limits, on each node."""
+
+
+class AccessBody(msgspec.Struct, forbid_unknown_fields=True):
+    requires_tokens: bool
+    """False lets nodes without a root token serve the cluster's data, to everybody."""
 
 
 class TokensQuery(LevelQuery, frozen=True, kw_only=True):
@@ -110,6 +117,9 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
                     f"names that begin with _ are reserved for admins, got {name!r};"
                     f" only a read token may name the stream {AUDIT}",
                 )
+    streams = ("*",) if isinstance(body.streams, UnsetType) else tuple(body.streams)
+    if body.groups is UNSET and not matches_all(streams):
+        raise invalid("groups", why_groups_are_needed("[]", '["*"]'))
     tokens = request.context.live_replica().tokens
     secret = new_secret()
     quota = body.quota or QuotaBody()
@@ -117,7 +127,7 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
         body.name,
         token_digest(secret),
         body.role,
-        ("*",) if isinstance(body.streams, UnsetType) else tuple(body.streams),
+        streams,
         ("*",) if isinstance(body.groups, UnsetType) else tuple(body.groups),
         tokens.now_ms() + body.expires_in_ms if body.expires_in_ms else None,
         quota.bytes_per_s,
@@ -154,6 +164,16 @@ async def revoke_token(request: Request, query: WriteQuery) -> web.Response:
     if resembles_secret(name) and not tokens.has_name(name):  # it must stay out of the Raft log
         raise UnknownToken("a token with this name does not exist; is it a mistyped secret?")
     await tokens.revoke(name, timeout_s=query.timeout_ms / 1000)
+    return web.Response(status=204)
+
+
+async def set_access(request: Request, query: WriteQuery, body: AccessBody) -> web.Response:
+    """Allow nodes to run without a root token, or forbid that again.
+
+    A node checks tokens for as long as it has a `root_token_file`.
+    """
+    tokens, timeout_s = request.context.live_replica().tokens, query.timeout_ms / 1000
+    await tokens.set_required(is_required=body.requires_tokens, timeout_s=timeout_s)
     return web.Response(status=204)
 
 

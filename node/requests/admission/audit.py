@@ -20,10 +20,10 @@ from cute_logger.common.units import KiB
 from cute_logger.replication.api.action_records import ActionRecord
 from cute_logger.replication.errors import ReplicationError, ShuttingDown
 from cute_logger.replication.replica import Replica
+from cute_logger.replication.state.tokens import AUDIT as AUDIT
 
 logger = logging.getLogger(__name__)
 
-AUDIT: Final = "_audit"
 _CONFIG: Final = {"retention.ms": 730 * 86_400_000}
 """Settings of `_audit`: retention by age only, so a flood of events cannot evict a record."""
 BODY_BYTES_MAX: Final = 64 * KiB

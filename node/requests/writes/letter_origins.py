@@ -38,6 +38,6 @@ def unverified_origin(stream: str, origin: str) -> Problem:
     detail = (
         f"the letter may be forged: {origin} does not have its job, and a token that may write to"
         f" {stream} may not write there. If the letter is real, resend it with a token that names"
-        f" both streams: cute token create NAME --role write --streams {streams}"
+        f" both streams: cute token create NAME --role write --streams {streams} --groups ''"
     )
     return invalid("offset", detail, reason=UNVERIFIED_ORIGIN)

@@ -119,7 +119,9 @@ def _set_up(ledger: Ledger, replaced: threading.Event, streams: tuple[str, ...])
             if was_replaced:
                 log.produce(EVENTS, [ledger.new_value() for _ in range(REFILL)])
             if ledger.root_token is not None:
-                ledger.token = log.create_token(uuid.uuid4().hex, "write", streams=streams)
+                ledger.token = log.create_token(
+                    uuid.uuid4().hex, "write", streams=streams, groups=["*"]
+                )
         if was_replaced == replaced.is_set():
             ledger.is_set_up.set()
         if was_replaced or not ledger.may_be_replaced:

@@ -331,7 +331,9 @@ class Cute(Subject):
     async def _fill_small(self, log: AsyncClient, number: int) -> None:
         await log.create_stream(name := SMALL_STREAMS[number])
         if self._token:
-            self._read_tokens[number] = await log.create_token(name, "read", streams=[name])
+            self._read_tokens[number] = await log.create_token(
+                name, "read", streams=[name], groups=["*"]
+            )
         for value in self.values[:SMALL_RECORDS]:
             await log.produce(name, value)
 

@@ -248,7 +248,11 @@ async def test_token_permissions_apply_over_tls(tmp_path: Path) -> None:
         with Client(nodes.urls, token=root, ca=variables["CUTE_CA"]) as admin:
             writer, reader = (
                 variables
-                | {"CUTE_TOKEN": admin.create_token(role, role, streams=["application-*"])}
+                | {
+                    "CUTE_TOKEN": admin.create_token(
+                        role, role, streams=["application-*"], groups=["*"]
+                    )
+                }
                 for role in ("write", "read")
             )
         with pytest.raises(ProgrammingError, match="cute index create application-events by-event"):

@@ -254,7 +254,7 @@ async def test_full_disk_is_no_definite_result_after_an_unanswered_attempt(node,
 async def test_deletion_without_rights_is_refused_for_the_role(cluster) -> None:
     url = cluster[0].config.http_url
     async with AsyncClient(url, token=ROOT) as root:
-        token = await root.create_token("app", "write", streams=["own"])
+        token = await root.create_token("app", "write", streams=["own"], groups=["*"])
     async with AsyncClient(url, token=token) as log:
         for name in ("own", "foreign"):
             with pytest.raises(Forbidden, match="admin"):

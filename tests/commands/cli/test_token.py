@@ -87,6 +87,6 @@ async def test_token_is_declared_once(client, shell) -> None:
         assert (refused.code, "expected" in refused.stderr) == (1, True), other
     assert await client.tokens() == before
     await client.revoke_token("declared")
-    await client.create_token("declared", "read", streams=["a", "b"], expires_in_ms=1)
+    await client.create_token("declared", "read", streams=["a", "b"], groups=["*"], expires_in_ms=1)
     assert "expired" in (await shell(line)).stderr
     await client.revoke_token("declared")

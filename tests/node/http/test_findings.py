@@ -47,7 +47,7 @@ async def test_token_for_at_most_a_day_is_a_note_even_after_a_restart(guarded: A
 
 async def test_findings_reveal_only_what_the_token_may_see(guarded: Any) -> None:
     async with AsyncClient(guarded.config.http_url, token=ROOT) as log:
-        guest = await log.create_token("guest", "read", streams=["public"])
+        guest = await log.create_token("guest", "read", streams=["public"], groups=["*"])
         used = await log.create_token("secret-token", "read", expires_in_ms=2 * DAY_MS)
         await log.create_stream("secret-stream", {"dedupe.max.entries": 10})
         for number in range(9):

@@ -52,7 +52,7 @@ async def found(log: AsyncClient, code: str) -> list[Finding]:
 async def reported(node: Any, log: AsyncClient, code: str) -> str:
     """Wait for a note or finding about `secret`, check who sees the name, and return the reason."""
     await until(lambda: found(log, code), code)
-    guest = await log.create_token(code.replace("_", "-"), "read", streams=["orders"])
+    guest = await log.create_token(code.replace("_", "-"), "read", streams=["orders"], groups=["*"])
     for token in (ROOT, guest):
         done = await cute_here(
             "doctor", "--json", "--server", node.config.http_url, CUTE_TOKEN=token
@@ -137,7 +137,9 @@ async def test_readers_near_a_limit_are_noted_until_they_leave(node, log, slots:
 async def test_overload_is_noted_but_a_tokens_quota_is_not(node, log, monkeypatch) -> None:
     monkeypatch.setattr(load_tally, "LASTING_S", 1)
     monkeypatch.setattr(load_tally, "WINDOW_S", 3_600)
-    token = await log.create_token("limited", "write", streams=["secret"], requests_per_s=1)
+    token = await log.create_token(
+        "limited", "write", streams=["secret"], groups=["*"], requests_per_s=1
+    )
 
     async def is_refused() -> bool:
         url, headers = node.url("/v1/streams/secret/records"), {"Authorization": f"Bearer {token}"}

@@ -79,8 +79,10 @@ async def test_shared_page_respects_each_reader_at_a_follower(
     path, large = f"{PATH}?offset=-1&consistency=linearizable", "x" * 50_000
     async with AsyncClient(leader.config.http_url, token=ROOT) as log:
         await log.create_stream("s")
-        other = await log.create_token("other", "read", streams=["t"])
-        limited = await log.create_token("limited", "read", streams=["s"], bytes_per_s=100)
+        other = await log.create_token("other", "read", streams=["t"], groups=["*"])
+        limited = await log.create_token(
+            "limited", "read", streams=["s"], groups=["*"], bytes_per_s=100
+        )
         for value in "first", large:
             await log.produce("s", value)
             assert [await newest(path) for _ in range(10)] == [value] * 10

@@ -287,7 +287,7 @@ async def test_only_admins_add_partitions_and_both_outcomes_are_audited(cluster)
     leader, follower, _ = (node.config.http_url for node in cluster)
     async with AsyncClient(leader, token=ROOT) as root:
         await root.create_stream("orders")
-        writer = await root.create_token("shop", "write", streams=["orders"])
+        writer = await root.create_token("shop", "write", streams=["orders"], groups=["*"])
         admin = await root.create_token("ops", "admin")
         async with AsyncClient(follower, token=writer) as log:
             with pytest.raises(Forbidden, match="requires the role admin"):

@@ -527,7 +527,9 @@ async def test_problems_reach_the_metrics_the_log_and_the_doctor(node, caplog, m
 async def test_tokens_limit_streams_reports_and_bytes(cluster) -> None:
     leader, follower, _ = cluster
     async with AsyncClient(leader.config.http_url, token=ROOT) as log:
-        token = await log.create_token("shop", "write", streams=["logs"], bytes_per_s=100_000)
+        token = await log.create_token(
+            "shop", "write", streams=["logs"], groups=["*"], bytes_per_s=100_000
+        )
     bearer = {"Authorization": f"Bearer {token}"}
     await post(follower, b"a", status=401)
     await post(follower, b"a", path=f"{PATH}?stream=other", status=403, **bearer)

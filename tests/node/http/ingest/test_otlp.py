@@ -60,7 +60,7 @@ async def test_the_python_sdk_delivers_with_an_endpoint_and_a_token(
     (tmp_path / "root").write_text(ROOT)
     node = await start_node(root_token_file=str(tmp_path / "root"))
     async with AsyncClient(node.config.http_url, token=ROOT) as log:
-        token = await log.create_token("shop", "write", streams=["logs"])
+        token = await log.create_token("shop", "write", streams=["logs"], groups=["*"])
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", node.config.http_url)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", f"Authorization=Bearer%20{token}")
     monkeypatch.setenv("OTEL_SERVICE_NAME", "shop")

@@ -297,8 +297,10 @@ async def test_node_without_authentication_has_no_audit_stream(node: Any) -> Non
 async def test_only_a_read_token_that_names_the_audit_stream_may_read_it(node: Any) -> None:
     guard(node)
     async with root(node) as log:
-        auditor = await log.create_token("auditor", "read", streams=["_audit"])
-        other = await log.create_token("other", "read", streams=["*", "*audit", "*_audit"])
+        auditor = await log.create_token("auditor", "read", streams=["_audit"], groups=["*"])
+        other = await log.create_token(
+            "other", "read", streams=["*", "*audit", "*_audit"], groups=["*"]
+        )
         for role, names in (
             ("write", {"streams": ["_audit"]}),
             ("read", {"streams": ["_audit*"]}),
@@ -322,7 +324,7 @@ async def test_write_token_may_declare_what_exists_and_change_nothing(cluster: l
             await log.create_stream(name, {"immutable": True})
             await log.create_index(name, "who", "key")
         await log.create_stream("audit-plain")
-        token = await log.create_token("shop", "write", streams=["audit*"])
+        token = await log.create_token("shop", "write", streams=["audit*"], groups=["*"])
     await notes(follower)  # it now knows the token
     immutable, index = {"config": {"immutable": True}}, {"kind": "btree", "on": "key"}
     for path, body, status in (

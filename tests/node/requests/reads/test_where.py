@@ -334,7 +334,7 @@ async def test_scanned_bytes_count_against_a_quota(start_node, tmp_path) -> None
                     await asyncio.sleep(0.01)
             assert second.status == status, path
 
-        token = await log.create_token("own", "read", streams=["other*"])
+        token = await log.create_token("own", "read", streams=["other*"], groups=["*"])
         await log.produce("other", "a", create=True)
     async with AsyncClient(node.config.http_url, token=token) as log:
         assert (await log.count("*")).total == 1

@@ -169,7 +169,9 @@ async def test_each_action_needs_only_its_rights(tmp_path: Path) -> None:
     ):
 
         async def client(role: str, *streams: str) -> AsyncClient:
-            token = await log.create_token("-".join([role, *streams]), role, streams=streams)
+            token = await log.create_token(
+                "-".join([role, *streams]), role, streams=streams, groups=["*"]
+            )
             node.http.headers["Authorization"] = f"Bearer {token}"
             return AsyncClient(url, token=token)
 

@@ -28,7 +28,7 @@ async def log(guarded: Any) -> AsyncIterator[AsyncClient]:
     """Root's client. The stream `dead` has a writer that may write nothing else."""
     async with AsyncClient(guarded.config.http_url, token=ROOT) as log:
         await log.create_stream("dead")
-        await log.create_token("red", "write", streams=["dead", "*.dead"])
+        await log.create_token("red", "write", streams=["dead", "*.dead"], groups=["*"])
         yield log
 
 
@@ -67,11 +67,11 @@ async def test_only_a_token_with_chosen_streams_resends_an_unverified_letter(
     await fail_jobs(log, "a")
     await log.trim("jobs", before=1)
     for number, (role, streams) in enumerate([("admin", "*"), ("write", ["dead", "**"])]):
-        token = await log.create_token(f"wide-{number}", role, streams=streams)
+        token = await log.create_token(f"wide-{number}", role, streams=streams, groups=["*"])
         async with AsyncClient(guarded.config.http_url, token=token) as wide:
             with pytest.raises(InvalidRequest, match="may be forged"):
                 await wide.resend("dead", 0)
-    token = await log.create_token("both", "write", streams=["dead", "jobs"])
+    token = await log.create_token("both", "write", streams=["dead", "jobs"], groups=["*"])
     async with AsyncClient(guarded.config.http_url, token=token) as both:
         await both.resend("dead", 0)
     assert (await log.resend("dead", 0)).duplicate
@@ -80,8 +80,8 @@ async def test_only_a_token_with_chosen_streams_resends_an_unverified_letter(
 
 async def test_letter_without_its_job_is_resent_if_nobody_gains_a_right(log: AsyncClient) -> None:
     await log.create_stream("jobs", partitions=2)
-    await log.create_token("reader", "read", streams="letters")
-    await log.create_token("worker", "write", streams=["letters", "jobs"])
+    await log.create_token("reader", "read", streams="letters", groups=["*"])
+    await log.create_token("worker", "write", streams=["letters", "jobs"], groups=["*"])
     for stream in ("jobs.dead", "letters"):
         await log.produce(stream, forged("jobs@1"), create=True)
         assert (await log.resend(stream, 0)).stream == "jobs@1"
@@ -119,7 +119,7 @@ async def test_other_refusals_keep_their_errors(guarded: Any, log: AsyncClient) 
 
 async def test_cluster_that_checks_no_tokens_trusts_every_letter(node: Any) -> None:
     async with AsyncClient(node.config.http_url) as log:
-        await log.create_token("red", "write", streams="dead")
+        await log.create_token("red", "write", streams="dead", groups=["*"])
         await log.create_stream("jobs")
         await log.produce("dead", forged(), create=True)
         assert [*await log.resend_all("dead")] == [0]
@@ -131,7 +131,7 @@ async def test_command_at_a_follower_names_the_forged_letter(
     cluster: list[Any], offsets: tuple[str, ...]
 ) -> None:
     async with AsyncClient(cluster[0].config.http_url, token=ROOT) as log:
-        await log.create_token("red", "write", streams="dead")
+        await log.create_token("red", "write", streams="dead", groups=["*"])
         await log.produce("dead", forged(), create=True)
         await fail_jobs(log, "a")
         server = ("--server", cluster[1].config.http_url)

@@ -210,7 +210,7 @@ async def test_cluster_status_hides_removals_from_tokens_of_other_streams(tmp_pa
             await ask(node, take=1)
             await log.trim("jobs", 1)
             assert (await log.cluster()).removed_jobs
-            token = await log.create_token("till", "read", streams=["orders"])
+            token = await log.create_token("till", "read", streams=["orders"], groups=["*"])
         async with AsyncClient([node.config.http_url], token=token) as till:
             assert not (await till.cluster()).removed_jobs
 
