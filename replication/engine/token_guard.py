@@ -116,9 +116,8 @@ def check_at_startup(recovered: Recovered, keys: RootKeys) -> None:
     """
     if TokenGuard(recovered, keys).is_exposed and not _may_be_waived(recovered):
         raise RootTokenMissing
-    is_unrecorded = recovered.machine.applied_index > 0 and (
-        recovered.machine.feature_level < levels.TOKEN_MODES
-    )
+    machine = recovered.machine
+    is_unrecorded = machine.cluster_id is not None and machine.feature_level < levels.TOKEN_MODES
     if keys and is_unrecorded and not recovered.folder.was_protected:
         recovered.folder.mark_protected()
 

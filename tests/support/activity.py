@@ -27,7 +27,7 @@ def use_root_token(nodes: list[Any]) -> None:
 
 async def create_token(nodes: list[Any], name: str, role: str, *streams: str) -> str:
     """Create a token at the first node, and wait until all have applied that and all before it."""
-    body = {"name": name, "role": role, "streams": streams}
+    body = {"name": name, "role": role, "streams": streams, "groups": ["*"]}
     created = await nodes[0].call("POST", "/v1/tokens", status=200, json=body)
     index = nodes[0].replica.status.applied_index
     await until(lambda: all(node.replica.status.applied_index >= index for node in nodes))

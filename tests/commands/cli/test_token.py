@@ -69,8 +69,11 @@ async def test_expiry_without_a_unit_is_refused() -> None:
 
 async def test_token_is_declared_once(client, shell) -> None:
     line = "token create declared --if-missing --role read --streams a,b --expires 1d"
-    assert (await shell(f"{line} --dry-run")).code == 1
-    assert (await shell(line)).stdout.startswith(b"cute_")
+    for refused_line in line, f"{line} --dry-run", line.replace("--if-missing", ""):
+        refused = await shell(refused_line)
+        assert (refused.code, "missing --groups" in refused.stderr) == (2, True)
+    assert (await shell(f"{line} --groups '*' --dry-run")).code == 1
+    assert (await shell(f"{line} --groups '*'")).stdout.startswith(b"cute_")
     before = await client.tokens()
     again = await shell(line.replace("a,b", "b,a"))
     assert (again.code, again.stdout) == (0, b"")

@@ -264,7 +264,9 @@ async def test_token_sees_only_its_own_emptied_streams(
         await trim_all(site)
         for name in ("logs", "secret"):
             await log.delete_stream(name)
-        done = await site.cute("token", "create", "reader", "--role=read", "--streams=logs*")
+        done = await site.cute(
+            "token", "create", "reader", "--role=read", "--streams=logs*", "--groups="
+        )
     token = site.variables["CUTE_TOKEN"] = done.stdout.decode().strip()
     async with AsyncClient(url, token=token) as log:
         assert (await log.read_log_page("*")).emptied == ["logs"]

@@ -50,7 +50,7 @@ def stored(leader) -> int:
 
 
 async def new_token(leader, name: str, **fields) -> dict[str, str]:
-    body = {"name": name, "role": "write", **fields}
+    body = {"name": name, "role": "write", "groups": ["*"], **fields}
     created = await leader.call("POST", "/v1/tokens", status=200, json=body)
     return {"Authorization": f"Bearer {created['token']}"}
 

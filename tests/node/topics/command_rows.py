@@ -194,7 +194,11 @@ COMMANDS: Table = {
     ],
     "tail": [reads("tail NAME -n 99")],
     "token create": [
-        Row(run("token create GROUP --role read --streams NAME"), shows(), rows.INVALID_PATTERN)
+        Row(
+            run("token create GROUP --role read --streams NAME --groups g"),
+            shows(),
+            rows.INVALID_PATTERN,
+        )
     ],
 }
 
@@ -205,5 +209,5 @@ COMMANDS_WITHOUT_A_STREAM = {
     *("cluster remove", "cluster status", "cluster transfer", "cluster undrain"),
     *("group info", "group ls", "group rm", "group show"),
     *("recover force", "recover inspect", "recover rejoin", "recover unfence"),
-    *("support-bundle", "token ls", "token revoke", "up"),
+    *("support-bundle", "token ls", "token revoke", "token off", "token on", "up"),
 }

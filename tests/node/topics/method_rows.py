@@ -176,7 +176,7 @@ METHODS: Table = {
     "create_stream": [Row(call("create_stream", "NAME"), rows.ALL_PARTITIONS, shows())],
     "create_token": [
         Row(
-            call("create_token", "GROUP", "read", streams=lambda topic: [topic.called]),
+            call("create_token", "GROUP", "read", streams=lambda topic: [topic.called], groups=[]),
             shows(),
             rows.INVALID_PATTERN,
         )

@@ -133,7 +133,7 @@ async def test_token_learns_only_the_partitions_of_its_own_streams(start_node, t
     root.write_text("r" * 40)
     node = await start_node(root_token_file=str(root))
     node.http.headers["Authorization"] = f"Bearer {root.read_text()}"
-    body = {"name": "t", "role": "read", "streams": ["own"]}
+    body = {"name": "t", "role": "read", "streams": ["own"], "groups": ["*"]}
     token = (await node.call("POST", "/v1/tokens", status=200, json=body))["token"]
     headers = {"Authorization": f"Bearer {token}"}
     for stream, expected in ("own", "3"), ("other", None):

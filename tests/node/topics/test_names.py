@@ -214,7 +214,7 @@ async def test_token_covers_the_first_partition_and_hides_other_topics(
     await create_topic(node)
     tokens = {}
     for name in "orders", "other":
-        body = {"name": name, "role": "write", "streams": [name]}
+        body = {"name": name, "role": "write", "streams": [name], "groups": ["*"]}
         token = (await node.call("POST", "/v1/tokens", status=200, json=body))["token"]
         tokens[name] = {"Authorization": f"Bearer {token}"}
     await append(node, "orders@0", keyed("k"), headers=tokens["orders"])

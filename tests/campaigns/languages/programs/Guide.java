@@ -61,7 +61,7 @@ public class Guide {
     var taken = jobs.workJobs(work.workBody(new WorkBody().take(1L)).build());
     var done = new Leased().lease(taken.getLease()).addOffsetsItem(taken.getJobs().get(0).getRecord().getOffset());
     jobs.workJobs(work.workBody(new WorkBody().addDoneItem(done)).build());
-    var token = new TokenBody().name("shop").role(TokenBody.RoleEnum.READ).addStreamsItem("orders");
+    var token = new TokenBody().name("shop").role(TokenBody.RoleEnum.READ).addStreamsItem("orders").addGroupsItem("shop");
     new TokensApi(client).createToken(TokensApi.APICreateTokenRequest.newBuilder().tokenBody(token).build());
     check(new ClusterApi(client).getCluster(ClusterApi.APIGetClusterRequest.newBuilder().build()).getLeader().equals("n1"));
   }

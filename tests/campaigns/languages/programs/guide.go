@@ -73,7 +73,7 @@ func main() {
 	taken := ok(work.WorkBody(api.WorkBody{Take: api.PtrInt64(1)}).Execute())
 	done := []api.Leased{{Lease: taken.GetLease(), Offsets: []int64{taken.Jobs[0].Record.Offset}}}
 	ok(work.WorkBody(api.WorkBody{Done: done}).Execute())
-	ok(c.TokensAPI.CreateToken(ctx).TokenBody(api.TokenBody{Name: "shop", Role: "read", Streams: []string{"orders"}}).Execute())
+	ok(c.TokensAPI.CreateToken(ctx).TokenBody(api.TokenBody{Name: "shop", Role: "read", Streams: []string{"orders"}, Groups: []string{"shop"}}).Execute())
 	check(ok(c.ClusterAPI.GetCluster(ctx).Execute()).GetLeader() == "n1")
 
 	later := strings.NewReader(`{"leader": "n1", "field_of_a_later_release": 1}`)

@@ -42,5 +42,5 @@ await ok(api.PUT(`${POSITION}/offset`, { params: inGroup("audit"), body: { offse
 const taken = await ok(api.POST(`${POSITION}/jobs`, { params: inGroup("packers"), body: { take: 1 } }));
 const done = [{ lease: taken.lease!, offsets: [taken.jobs[0].record.offset] }];
 await ok(api.POST(`${POSITION}/jobs`, { params: inGroup("packers"), body: { done } }));
-await ok(api.POST("/v1/tokens", { body: { name: "shop", role: "read", streams: ["orders"] } }));
+await ok(api.POST("/v1/tokens", { body: { name: "shop", role: "read", streams: ["orders"], groups: ["shop"] } }));
 assert.equal((await ok(api.GET("/v1/cluster"))).leader, "n1");

@@ -122,7 +122,9 @@ async def test_failback_that_times_out_names_the_runbook_whose_steps_then_work(
 async def leading(config: NodeConfig) -> AsyncIterator[Node]:
     """Run a cluster of one node, with TLS on its Raft port too."""
     async with serving(config) as node:
-        replica = await Replica.start(replica_config(config, node.context.certificates))
+        replica = await Replica.start(
+            replica_config(config, node.context.certificates, node.context.access.root_keys)
+        )
         node.context.replica = node.replica = replica
         await node.lead()
         await node.until(lambda: replica.status.cluster().cluster_id is not None)

@@ -125,6 +125,7 @@ WAYS = {
     "GET /v1/tokens": Way("admin", "/v1/tokens"),
     "POST /v1/tokens": Way("admin", "/v1/tokens", {"name": "new", "role": "read"}),
     "DELETE /v1/tokens/{token}": Way("admin", "/v1/tokens/nobody"),
+    "PUT /v1/access": Way("admin", "/v1/access", {"requires_tokens": True}),
     "GET /v1/backup/checkpoint": Way("admin", "/v1/backup/checkpoint"),
     "GET /v1/backup/segment": Way("admin", "/v1/backup/segment?stream=1&base_offset=0"),
     "POST /v1/backup": Way(

@@ -302,9 +302,9 @@ async def test_only_a_read_token_that_names_the_audit_stream_may_read_it(node: A
             "other", "read", streams=["*", "*audit", "*_audit"], groups=["*"]
         )
         for role, names in (
-            ("write", {"streams": ["_audit"]}),
-            ("read", {"streams": ["_audit*"]}),
-            ("read", {"streams": ["_backups"]}),
+            ("write", {"streams": ["_audit"], "groups": []}),
+            ("read", {"streams": ["_audit*"], "groups": []}),
+            ("read", {"streams": ["_backups"], "groups": []}),
             ("read", {"groups": ["_audit"]}),
         ):
             with pytest.raises(InvalidRequest, match="only a read token may name"):

@@ -49,7 +49,7 @@ class Way:
         self._names = (f"token-{number}" for number in itertools.count())
 
     async def token(self, **fields: Any) -> str:
-        body = {"name": next(self._names), "role": "write", **fields}
+        body = {"name": next(self._names), "role": "write", "groups": ["*"], **fields}
         return (await self.leader.call("POST", "/v1/tokens", status=200, json=body))["token"]
 
     def request(self, text: str, token: str = ROOT, stream: str = "orders") -> Encoded:
