@@ -1,4 +1,4 @@
-"""A bare address that `Client()` reaches by TLS never gets the token in the clear."""
+"""A token goes in the clear only to an `http://` address, or to loopback without TLS around."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger import AsyncClient, Client, ClusterUnreachable, LogHandler
+from cute_logger.commands.addresses import nodes_first
 from cute_logger.commands.cli import connect
 from cute_logger.commands.health import survey
 from support.certificates import certified
@@ -55,6 +56,57 @@ def test_scheme_of_an_address(
         assert blocking._client._caller.urls == urls
 
 
+@pytest.mark.parametrize(
+    ("given", "listed", "has_ca", "urls"),
+    [
+        ("a:1", "", False, ["https://a:1"]),
+        ("10.0.0.1:1", "http://10.0.0.1:1", False, ["https://10.0.0.1:1"]),
+        ("localhost.example.org:1", "", False, ["https://localhost.example.org:1"]),
+        (None, "a:1", False, ["https://a:1"]),
+        ("localhost:1,[::1]:1", "http://a:1", False, ["http://localhost:1", "http://[::1]:1"]),
+        ("localhost:1", "", True, ["https://localhost:1"]),
+        ("127.0.0.1:1", "http://b:1,HTTPS://a:1", False, ["https://127.0.0.1:1"]),
+        ("localhost:1,a:1", "", False, ["https://localhost:1", "https://a:1"]),
+        ("http://a:1,b:1", "https://a:1", True, ["http://a:1", "https://b:1"]),
+        (None, "", False, [f"http://127.0.0.1:810{n}" for n in (1, 2, 3)]),
+        (None, "", True, [f"https://127.0.0.1:810{n}" for n in (1, 2, 3)]),
+    ],
+)
+def test_scheme_of_an_address_that_gets_a_token(
+    monkeypatch: pytest.MonkeyPatch, ca: str, given: str, listed: str, has_ca: bool, urls: list[str]
+) -> None:
+    monkeypatch.setenv("CUTE_SERVER", listed)
+    monkeypatch.setenv("CUTE_CA", ca if has_ca else "")
+    assert AsyncClient(given, token="t")._caller.urls == urls
+    monkeypatch.setenv("CUTE_TOKEN", "t")
+    assert AsyncClient(given)._caller.urls == urls
+
+
+ADVERTISED = ["http://127.0.0.1:2", "http://b:2", "https://c:2"]
+
+
+@pytest.mark.parametrize(
+    ("given", "token", "learnt"),
+    [
+        ("https://a:1", "t", ["https://c:2"]),
+        ("a:1", "t", ["https://c:2"]),
+        ("localhost:1", "t", ["http://127.0.0.1:2", "https://c:2"]),
+        ("localhost:1", "", ADVERTISED),
+        ("http://a:1", "t", ADVERTISED),
+    ],
+)
+def test_advertised_address_gets_no_more_trust_than_the_given_one(
+    monkeypatch: pytest.MonkeyPatch, given: str, token: str, learnt: list[str]
+) -> None:
+    monkeypatch.setenv("CUTE_TOKEN", token)
+    # A command makes a second client from the advertised addresses.
+    for urls in given, nodes_first(ADVERTISED, [given]):
+        endpoints = AsyncClient(urls)._caller._endpoints
+        for url in ADVERTISED:
+            endpoints.set_leader("n2", url)
+        assert [url for url in ADVERTISED if url in endpoints.urls] == learnt
+
+
 def test_missing_ca_file_matters_only_to_a_listed_address(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -69,7 +121,7 @@ def test_missing_ca_file_matters_only_to_a_listed_address(
 async def listener(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, ca: str
 ) -> AsyncIterator[tuple[str, list[bytes]]]:
-    """The address that CUTE_SERVER lists with https, and the first byte of each connection."""
+    """An address whose other name is in CUTE_SERVER, and the first byte of each connection."""
     first_bytes = []
 
     async def record(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -79,7 +131,7 @@ async def listener(
 
     async with await asyncio.start_server(record, "127.0.0.1", 0) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        monkeypatch.setenv("CUTE_SERVER", f"https://{address}")
+        monkeypatch.setenv("CUTE_SERVER", f"https://{address.replace('127.0.0.1', 'localhost')}")
         monkeypatch.setenv("CUTE_CA", ca if request.param == "with a CA" else "")
         monkeypatch.setenv("CUTE_TOKEN", "the-root-token")
         yield address, first_bytes
@@ -92,7 +144,7 @@ async def test_log_handler_connects_by_tls(listener: tuple[str, list[bytes]]) ->
     assert {*first_bytes} == {TLS_HANDSHAKE}
 
 
-@pytest.mark.parametrize("words", [("stream", "ls"), ("doctor",)])
+@pytest.mark.parametrize("words", [("stream", "ls"), ("doctor",), ("cluster", "status")])
 async def test_command_connects_by_tls(
     listener: tuple[str, list[bytes]], monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:

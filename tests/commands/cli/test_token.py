@@ -5,6 +5,9 @@ import re
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import pytest
+
+from cute_logger import AsyncClient, InvalidRequest
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
@@ -65,6 +68,22 @@ async def test_expiry_without_a_unit_is_refused() -> None:
         refused = await cute_here("token", "create", "x", "--role", "read", "--expires", expires)
         assert refused.code == 2
         assert why in refused.stderr
+
+
+async def test_doctor_names_tokens_for_some_streams_and_all_groups(tmp_path: Path) -> None:
+    async with (
+        ProcessCluster.running(tmp_path, count=1, root_token="the-root-token") as node,
+        AsyncClient(node.urls, token="the-root-token") as log,
+    ):
+        with pytest.raises(InvalidRequest, match=r"must also name its groups.*groups=\[\]"):
+            await log.create_token("wide", "read", streams="orders")
+        wide = await log.create_token("wide", "read", streams="orders", groups="*")
+        await log.create_token("narrow", "write", streams="orders", groups=[])
+        await log.create_token("unlimited", "write")
+        await log.tokens()
+        for token, expected in ("the-root-token", 1), (wide, 0):
+            done = await cute_here("doctor", "--server", *node.urls, CUTE_TOKEN=token)
+            assert done.stdout.count(b"may use all groups: wide.") == expected
 
 
 async def test_token_is_declared_once(client, shell) -> None:

@@ -11,11 +11,13 @@ import json
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Literal, NamedTuple
 
 from cute_logger.client import AsyncClient, OutcomeUnknown, Refused
+from cute_logger.replication.levels import TOKEN_MODES
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
@@ -68,6 +70,8 @@ async def present_tokens(run: Run) -> None:
         await cluster.leader()
         await _present(run, cluster, tokens)
         await _delete_through_a_crash(cluster, log)
+        await eventually(partial(_expect_level_10, log))
+        await _restart_without_root_token(cluster, run.random.choice([*cluster.processes]))
     run.counts.update(f"{each.state} tokens presented" for each in tokens)
 
 
@@ -93,6 +97,21 @@ async def _delete_through_a_crash(cluster: ProcessCluster, log: AsyncClient) -> 
         expect("audited deletions", sorted(recorded), sorted(gone))
 
     await eventually(compare)  # a deletion with an unknown outcome can land between the two reads
+
+
+async def _expect_level_10(log: AsyncClient) -> None:
+    """Check the level, at which a leader records the need for tokens before any other write."""
+    expect("feature level", (await log.cluster()).feature_level >= TOKEN_MODES, True)
+    await log.create_stream("after-the-rise")
+
+
+async def _restart_without_root_token(cluster: ProcessCluster, node: str) -> None:
+    """Start a killed node without its root token. It must exit, whatever its disk has."""
+    cluster.kill(node)
+    cluster.sites[node] = replace(cluster.sites[node], prefix=())
+    cluster.start(node)
+    code = await asyncio.to_thread(cluster.processes[node].wait, DEADLINE_S)
+    expect(f"exit code of {node} without a root token", code, 2)
 
 
 async def _create(log: AsyncClient, tokens: list[Issued], name: str, *, expires: bool) -> None:
@@ -142,7 +161,9 @@ async def _guarded_copy(run: Run) -> AsyncIterator[ProcessCluster]:
     folder.mkdir()
     (folder / "root").touch(0o600)
     (folder / "root").write_text(ROOT)
-    cluster = ProcessCluster(folder, settings=(*SETTINGS, f"--root-token-file={folder / 'root'}"))
+    cluster = ProcessCluster(folder, settings=SETTINGS)
+    prefix = ("env", f"CUTE_ROOT_TOKEN_FILE={folder / 'root'}")
+    cluster.sites = {name: replace(site, prefix=prefix) for name, site in cluster.sites.items()}
     cluster.variables["CUTE_TOKEN"] = ROOT
     await backup(run)
     target = ("--data", cluster.data_of("n1"), *as_member(cluster, "n1"))

@@ -1,0 +1,217 @@
+"""Data that tokens have protected is never served by a node without a root token."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cute_logger.client import AsyncClient, Unauthenticated
+from cute_logger.testing.cluster import ProcessCluster
+from support.builds import command_of
+from support.command import cute_here
+from support.releases import BY_VERSION, NEWEST
+from support.waiting import DEADLINE_S, until
+
+ROOT = "the-root-token"
+REQUIRES_TOKENS = "this data requires tokens"
+
+
+class Nodes(ProcessCluster):
+    """A cluster whose nodes each have their own root tokens and release."""
+
+    def launch(self, name: str, *roots: str, is_old: bool = False) -> None:
+        prefix = (*(command_of(BY_VERSION[NEWEST]) if is_old else ("env",)), "CUTE_INSECURE=true")
+        if roots:
+            file = self.folder / f"{name}.token"
+            file.touch(0o600)
+            file.write_text("\n".join(roots))
+            prefix += (f"CUTE_ROOT_TOKEN_FILE={file}",)
+        self.sites[name] = replace(self.sites[name], prefix=prefix)
+        self.start(name)
+
+    async def halt(self, name: str) -> None:
+        self.processes[name].terminate()
+        await self.exit_code(name)
+
+    async def restart(self, name: str, *roots: str, is_old: bool = False) -> None:
+        await self.halt(name)
+        self.launch(name, *roots, is_old=is_old)
+        await self.leader(DEADLINE_S)
+
+    async def exit_code(self, name: str) -> int:
+        return await asyncio.to_thread(self.processes[name].wait, DEADLINE_S)
+
+    async def expect_refusal_to_run(self, name: str) -> None:
+        before = self.log_of(name).count(REQUIRES_TOKENS)
+        self.launch(name)
+        assert await self.exit_code(name) == 2
+        assert self.log_of(name).count(REQUIRES_TOKENS) > before
+
+    async def cute(self, *words: object, token: str = ROOT):
+        return await cute_here(*map(str, words), CUTE_SERVER=",".join(self.urls), CUTE_TOKEN=token)
+
+    async def values(self, name: str, token: str | None) -> list[bytes]:
+        async with AsyncClient(self.url(name), token=token, timeout=DEADLINE_S) as log:
+            return [record.value for record in await log.read("salaries")]
+
+    async def until_level_10(self) -> None:
+        async with AsyncClient(self.urls, token=ROOT) as log, asyncio.timeout(DEADLINE_S):
+            while (await log.cluster()).feature_level < 10:
+                await asyncio.sleep(0.1)
+            await log.create_stream("later")  # its entry follows the leader's own
+
+
+@asynccontextmanager
+async def running(
+    folder: Path, *roots: str, count: int = 3, is_old: bool = False
+) -> AsyncIterator[Nodes]:
+    nodes = Nodes(folder, count)
+    nodes.variables["CUTE_TOKEN"] = ROOT
+    try:
+        for name in nodes.http:
+            nodes.launch(name, *roots, is_old=is_old)
+        await nodes.leader(DEADLINE_S)
+        async with AsyncClient(nodes.urls, token=ROOT) as log:
+            await log.create_stream("salaries")
+            await log.produce("salaries", "secret")
+        if not is_old:
+            await nodes.until_level_10()
+        yield nodes
+    finally:
+        nodes.stop()
+
+
+async def test_empty_node_joins_only_with_a_root_token_of_the_cluster(tmp_path: Path) -> None:
+    async with running(tmp_path, ROOT) as nodes:
+        for roots, reason in ((), "n3 has none"), (("staging",), "different root tokens"):
+            nodes.kill("n3")
+            shutil.rmtree(nodes.data_of("n3"))
+            nodes.launch("n3", *roots)
+            await until(lambda: all(reason in nodes.log_of(name) for name in nodes.http))  # noqa: B023
+            async with AsyncClient(nodes.url("n3"), token="staging") as log:
+                assert (await log.cluster()).cluster_id is None
+        await nodes.restart("n3", "next", ROOT)  # as during a rotation
+        assert await nodes.values("n3", ROOT) == [b"secret"]
+
+
+async def test_member_stops_without_its_token_and_joins_with_a_new_one(tmp_path: Path) -> None:
+    async with running(tmp_path, ROOT) as nodes:
+        nodes.kill("n3")  # it has no checkpoint yet
+        await nodes.expect_refusal_to_run("n3")
+        nodes.launch("n3", "new", ROOT)
+        await nodes.leader(DEADLINE_S)
+        await nodes.halt("n3")
+        await nodes.expect_refusal_to_run("n3")
+        assert "cannot start" in nodes.log_of("n3")
+
+        async with AsyncClient(nodes.urls, token=ROOT) as root:
+            nodes.variables["CUTE_TOKEN"] = reader = await root.create_token("reader", "read")
+        nodes.launch("n3", "new")
+        assert await nodes.values("n3", reader) == [b"secret"]
+
+
+async def test_tokens_are_added_turned_off_and_added_again(tmp_path: Path) -> None:
+    async with running(tmp_path) as nodes:
+        refused = await nodes.cute("token", "on")
+        assert (refused.code, "no root token on n1, n2, n3" in refused.stderr) == (1, True)
+        for _ in range(2):
+            for name in nodes.http:
+                await nodes.restart(name, ROOT)
+            assert (await nodes.cute("stream", "create", "marker", "--update")).code == 0
+            await nodes.halt("n1")
+            await nodes.expect_refusal_to_run("n1")
+            await nodes.restart("n1", ROOT)
+
+            assert (await nodes.cute("token", "off")).code == 0
+            assert b"tokens are turned off" in (await nodes.cute("doctor")).stdout
+            with pytest.raises(Unauthenticated):
+                await nodes.values("n1", None)
+            for name in nodes.http:
+                assert await nodes.values(name, ROOT) == [b"secret"]
+            nodes.kill("n1")  # its checkpoint still requires tokens
+            for name in nodes.http:
+                await nodes.restart(name)
+            assert await nodes.values("n1", None) == [b"secret"]
+            assert (await nodes.cute("stream", "rm", "marker", "--yes")).code == 0
+
+        nodes.kill("n2")  # it replays the log, through the times with tokens
+        shutil.rmtree(nodes.data_of("n2"))
+        await nodes.restart("n2")
+        assert await nodes.values("n2", None) == [b"secret"]
+
+
+async def test_turning_tokens_off_is_audited_and_can_be_undone(tmp_path: Path) -> None:
+    async with running(tmp_path, ROOT, count=1) as nodes:
+        for word in "off", "on":
+            assert (await nodes.cute("token", word)).code == 0
+        events = map(json.loads, (await nodes.cute("read", "_audit")).stdout.splitlines())
+        bodies = [each["body"] for each in events if each["request"] == "PUT /v1/access"]
+        assert bodies == [{"requires_tokens": False}, {"requires_tokens": True}]
+        nodes.kill()
+        await nodes.expect_refusal_to_run("n1")
+
+
+async def expect_protected_restore(old: Nodes, *options: str) -> None:
+    (folder := old.folder / "restored").mkdir()
+    new = Nodes(folder, 1)
+    new.variables["CUTE_TOKEN"] = "new"
+    target = ("--data", new.data_of("n1"), "--id=n1", f"--cluster=n1=127.0.0.1:{new.raft['n1']}")
+    done = await old.cute("backup", "restore", old.folder / "backups", *target, *options)
+    assert REQUIRES_TOKENS in done.stdout.decode(), done.stderr
+    try:
+        new.launch("n1")
+        assert await new.exit_code("n1") == 2
+        await new.restart("n1", "new")
+        assert await new.values("n1", "new") == [b"secret"]
+        with pytest.raises(Unauthenticated):
+            await new.values("n1", ROOT)
+    finally:
+        new.stop()
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["this release", "previous release"])
+async def test_restored_node_needs_a_root_token(tmp_path: Path, is_old: bool) -> None:
+    async with running(tmp_path, ROOT, count=1, is_old=is_old) as nodes:
+        assert (await nodes.cute("backup", "create", tmp_path / "backups")).code == 0
+        await expect_protected_restore(nodes)
+
+
+async def test_restore_to_a_moment_before_tokens_needs_a_root_token(tmp_path: Path) -> None:
+    async with running(tmp_path, count=1) as nodes:
+        made = await nodes.cute("backup", "create", tmp_path / "backups", "--json")
+        moment = json.loads(made.stdout)["timestamp"]
+        await nodes.restart("n1", ROOT)
+        assert (await nodes.cute("backup", "create", tmp_path / "backups")).code == 0
+        await expect_protected_restore(nodes, f"--until={moment}")
+
+
+async def test_upgrade_and_rollback_with_a_root_token_and_no_tls(tmp_path: Path) -> None:
+    async with (
+        running(tmp_path, ROOT, is_old=True) as nodes,
+        AsyncClient(nodes.urls, token=ROOT, timeout=DEADLINE_S) as log,
+    ):
+        steps = ("n1", False), ("n2", False), ("n1", True), ("n1", False)
+        for offset, (name, is_old) in enumerate(steps):
+            await nodes.restart(name, ROOT, is_old=is_old)
+            assert (await log.produce("steps", name, create=True)).first_offset == offset
+        refused = await nodes.cute("token", "off")
+        assert refused.code == 1
+
+        await nodes.halt("n1")  # it has run with its token since the upgrade
+        await nodes.expect_refusal_to_run("n1")
+        await nodes.restart("n1", ROOT)
+        await nodes.halt("n3")  # it has not, and learns from its peers
+        await nodes.expect_refusal_to_run("n3")
+        await nodes.restart("n3", ROOT)
+
+        await nodes.until_level_10()
+        assert await nodes.values("n2", ROOT) == [b"secret"]
+        await nodes.halt("n2")
+        await nodes.expect_refusal_to_run("n2")
