@@ -7,7 +7,7 @@ from typing import Any
 
 from ..common.tls.certificates import Certificates
 from ..replication.config import Limits, ReplicaConfig, Timing
-from ..replication.model.root_keys import RootKeys
+from ..common.root_keys import RootKeys
 from .config import SETTINGS, NodeConfig
 
 

@@ -9,7 +9,7 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta
 
 from ..common.tls.certificates import Certificates
-from .model.root_keys import RootKeys
+from ..common.root_keys import RootKeys
 
 KiB = 1 << 10
 MiB = 1 << 20

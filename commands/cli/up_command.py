@@ -204,7 +204,7 @@ async def _report_exit(
     if stopping.is_set() and node.process.returncode == 0:
         return True
     click.echo(f"cute: {told}; see {node.place.log_path}", err=True)
-    if node.process.returncode == 1:
+    if node.process.returncode in (1, 2):  # it could not start
         reason = last_line(node.place)
         click.echo(f"  last log line: {reason}", err=True)
         if "is locked" in reason:

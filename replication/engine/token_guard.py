@@ -18,7 +18,7 @@ from typing import Final
 
 from ...storage.errors import StorageError
 from .. import levels
-from ..model.root_keys import RootKeys
+from ...common.root_keys import RootKeys
 from ..raft.messages import Hello
 from ..raft.upstream import COMMAND
 from ..state.commands import SetTokenMode, decode_commands
@@ -35,8 +35,8 @@ class RootTokenMissing(StorageError):
     def __init__(self) -> None:
         super().__init__(
             "this data requires tokens, but the node has no root token: set root_token_file"
-            " (--root-token-file). A restored cluster may get a new token. To run without tokens,"
-            " start with one and run `cute token off`"
+            " (--root-token-file, CUTE_ROOT_TOKEN_FILE). A restored cluster may get a new token. To"
+            " run without tokens, start with one and run `cute token off`"
         )
 
 
