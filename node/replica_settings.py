@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any
 
+from ..common.root_keys import RootKeys
 from ..common.tls.certificates import Certificates
 from ..replication.config import Limits, ReplicaConfig, Timing
-from ..common.root_keys import RootKeys
 from .config import SETTINGS, NodeConfig
 
 

@@ -8,8 +8,8 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
-from ..common.tls.certificates import Certificates
 from ..common.root_keys import RootKeys
+from ..common.tls.certificates import Certificates
 
 KiB = 1 << 10
 MiB = 1 << 20

@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from ...common.root_keys import RootKeys
 from ...storage.errors import StorageError
 from .. import levels
-from ...common.root_keys import RootKeys
 from ..raft.messages import Hello
 from ..raft.upstream import COMMAND
 from ..state.commands import SetTokenMode, decode_commands
