@@ -6,6 +6,7 @@ import sys
 
 import click
 
+from cute_logger.client.transport.urls import base_url
 from cute_logger.common.health import catch_up
 from cute_logger.common.health.status import voters_of
 from cute_logger.common.health.verdict import VERDICTS, Assessment
@@ -46,7 +47,7 @@ async def doctor(server: str | None, as_json: bool) -> int:
         print_json(build_report(survey))
         return found.level
     print(_summary(survey, found))
-    site = f"{min(survey.views).rstrip('/')}/" if survey.views else ""  # nodes serve the runbooks
+    site = f"{base_url(min(survey.views))}/" if survey.views else ""  # nodes serve the runbooks
     # Scripts rely on piped output, which of the notes on groups has only the gaps on patterns.
     unpiped_notes = set(survey.group_notes) - set(group_gap_findings(survey.groups))
     for finding in [*found.findings, *found.notes]:
