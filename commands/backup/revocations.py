@@ -13,14 +13,21 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 
-from cute_logger.replication.engine.token_guard import has_protected_data
+from cute_logger.replication.engine.token_guard import has_protected_data, is_protected_checkpoint
 from cute_logger.replication.state.commands import DeleteToken, SetTokenMode
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.tokens import Token, TokenMode
 from cute_logger.storage.errors import StorageError
 
 from .archive import Archive
-from .catalog import Backup, BadBackup, load_known_state, load_manifest
+from .catalog import (
+    Backup,
+    BadBackup,
+    checkpoint_errors,
+    load_known_state,
+    load_manifest,
+    read_sections,
+)
 from .fallback import locate_backup
 from .location import BackupLocation
 from .progress import Progress
@@ -93,16 +100,22 @@ class Revocations:
         for file in reversed([each for each in history.backups if each.raft_index > index]):
             try:
                 backup = load_manifest(history.location, file.name)
-                state = load_known_state(history.location, backup)
+                self._apply_backup(history.location, backup)
             except BadBackup as error:
                 self._failures.append(str(error))
                 continue
-            with closing(state):
-                self.requires_tokens |= has_protected_data(state.machine)
-                find = state.machine.tokens.find
-                self._remove({each.name for each in self._valid_tokens() if not find(each.digest)})
             return file.raft_index
         return index
+
+    def _apply_backup(self, location: BackupLocation, backup: Backup) -> None:
+        """Adopt a later backup's need for tokens, and its revocations. Raises BadBackup."""
+        if not self.requires_tokens:
+            with checkpoint_errors(location, backup):
+                self.requires_tokens = is_protected_checkpoint(read_sections(location, backup))
+        if self._valid_tokens():
+            with closing(load_known_state(location, backup)) as state:
+                find = state.machine.tokens.find
+                self._remove({each.name for each in self._valid_tokens() if not find(each.digest)})
 
     def _apply_entries(self, history: Archive, index: int) -> None:
         """Apply the archived revocations after `index`, also those beyond a gap."""

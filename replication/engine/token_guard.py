@@ -13,7 +13,7 @@ folder, or an audit stream together with a peer that has a root token.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from ...common.root_keys import RootKeys
@@ -23,10 +23,13 @@ from ..raft.messages import Hello
 from ..raft.upstream import COMMAND
 from ..state.commands import SetTokenMode, decode_commands
 from ..state.machine import StateMachine
-from ..state.tokens import AUDIT, TokenMode
+from ..state.sections import LEVEL_TAG, StreamRow, decode_section, level_in, tag_of
+from ..state.tokens import AUDIT, TokenMode, TokenModeRow
 from .recovery import Recovered
 
 _SCAN_BYTES: Final = 1 << 20
+_MODE_TAG: Final = TokenModeRow.__struct_config__.tag
+_STREAM_TAG: Final = StreamRow.__struct_config__.tag
 
 
 class RootTokenMissing(StorageError):
@@ -92,13 +95,30 @@ class TokenGuard:
 
 
 def has_protected_data(machine: StateMachine) -> bool:
-    """Return whether a saved state comes from a cluster that required tokens.
+    """Return whether a saved state comes from a cluster that required tokens."""
+    has_audit = AUDIT in machine.streams
+    return _was_protected(machine.feature_level, machine.tokens.mode, has_audit=has_audit)
 
-    Below feature level 10 that is assumed if it ever did, as its audit stream shows.
-    """
-    if machine.feature_level >= levels.TOKEN_MODES:
-        return machine.tokens.mode is TokenMode.REQUIRED
-    return AUDIT in machine.streams
+
+def is_protected_checkpoint(sections: Iterable[bytes]) -> bool:
+    """Like `has_protected_data`, without loading the state. Raises BadCheckpoint."""
+    level, mode, has_audit = levels.FIRST_LEVEL, TokenMode.OPEN, False
+    for packed in sections:
+        tag = tag_of(packed)
+        if tag == LEVEL_TAG:
+            level = level_in([packed])
+        elif tag == _MODE_TAG or (tag == _STREAM_TAG and level < levels.TOKEN_MODES):
+            match decode_section(packed):
+                case TokenModeRow() as row:
+                    mode = row.mode
+                case StreamRow() as stream:
+                    has_audit |= stream.name == AUDIT
+    return _was_protected(level, mode, has_audit=has_audit)
+
+
+def _was_protected(level: int, mode: TokenMode, *, has_audit: bool) -> bool:
+    """Below feature level 10, data counts as protected if it ever was, as its audit shows."""
+    return mode is TokenMode.REQUIRED if level >= levels.TOKEN_MODES else has_audit
 
 
 def require_tokens(recovered: Recovered) -> None:

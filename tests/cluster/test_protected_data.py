@@ -183,11 +183,14 @@ async def test_restored_node_needs_a_root_token(tmp_path: Path, is_old: bool) ->
         await expect_protected_restore(nodes)
 
 
-async def test_restore_to_a_moment_before_tokens_needs_a_root_token(tmp_path: Path) -> None:
-    async with running(tmp_path, count=1) as nodes:
+@pytest.mark.parametrize("is_old", [False, True], ids=["this release", "previous release"])
+async def test_restore_to_a_moment_before_tokens_needs_a_root_token(
+    tmp_path: Path, is_old: bool
+) -> None:
+    async with running(tmp_path, count=1, is_old=is_old) as nodes:
         made = await nodes.cute("backup", "create", tmp_path / "backups", "--json")
         moment = json.loads(made.stdout)["timestamp"]
-        await nodes.restart("n1", ROOT)
+        await nodes.restart("n1", ROOT, is_old=is_old)
         assert (await nodes.cute("backup", "create", tmp_path / "backups")).code == 0
         await expect_protected_restore(nodes, f"--until={moment}")
 
