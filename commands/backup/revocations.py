@@ -3,6 +3,8 @@
 The token that made a mistaken change has often been revoked because of it. A restore to an earlier
 moment therefore leaves out the tokens that the cluster's later backups and archive show as revoked.
 A backup does not say why it lacks a token, so one that a rollback of the disks has lost counts too.
+
+Likewise, data from before the cluster required tokens is restored as requiring them.
 """
 
 from __future__ import annotations
@@ -11,12 +13,21 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 
-from cute_logger.replication.state.commands import DeleteToken
-from cute_logger.replication.state.tokens import Token, TokenTable
+from cute_logger.replication.engine.token_guard import has_protected_data, is_protected_checkpoint
+from cute_logger.replication.state.commands import DeleteToken, SetTokenMode
+from cute_logger.replication.state.machine import StateMachine
+from cute_logger.replication.state.tokens import Token, TokenMode
 from cute_logger.storage.errors import StorageError
 
 from .archive import Archive
-from .catalog import Backup, BadBackup, load_known_state, load_manifest
+from .catalog import (
+    Backup,
+    BadBackup,
+    checkpoint_errors,
+    load_known_state,
+    load_manifest,
+    read_sections,
+)
 from .fallback import locate_backup
 from .location import BackupLocation
 from .progress import Progress
@@ -26,10 +37,12 @@ from .replaying import commands_in
 class Revocations:
     """Removes the tokens that were revoked later from a restored table."""
 
-    def __init__(self, tokens: TokenTable, progress: Progress) -> None:
+    def __init__(self, machine: StateMachine, progress: Progress) -> None:
         self.names: list[str] = []
         """The names of the tokens that were removed."""
-        self._tokens = tokens
+        self.requires_tokens = has_protected_data(machine)
+        """True if the restored state or a later one is known to require tokens."""
+        self._tokens = machine.tokens
         self._progress = progress
         self._failures: list[str] = []
 
@@ -38,7 +51,7 @@ class Revocations:
 
         Blocks. A file that cannot be read is left out, and reported by `warnings`.
         """
-        if not self._valid_tokens():
+        if self.requires_tokens and not self._valid_tokens():
             return
         try:
             if (found := locate_backup(location, backup)) is None:
@@ -87,15 +100,22 @@ class Revocations:
         for file in reversed([each for each in history.backups if each.raft_index > index]):
             try:
                 backup = load_manifest(history.location, file.name)
-                state = load_known_state(history.location, backup)
+                self._apply_backup(history.location, backup)
             except BadBackup as error:
                 self._failures.append(str(error))
                 continue
-            with closing(state):
-                find = state.machine.tokens.find
-                self._remove({each.name for each in self._valid_tokens() if not find(each.digest)})
             return file.raft_index
         return index
+
+    def _apply_backup(self, location: BackupLocation, backup: Backup) -> None:
+        """Adopt a later backup's need for tokens, and its revocations. Raises BadBackup."""
+        if not self.requires_tokens:
+            with checkpoint_errors(location, backup):
+                self.requires_tokens = is_protected_checkpoint(read_sections(location, backup))
+        if self._valid_tokens():
+            with closing(load_known_state(location, backup)) as state:
+                find = state.machine.tokens.find
+                self._remove({each.name for each in self._valid_tokens() if not find(each.digest)})
 
     def _apply_entries(self, history: Archive, index: int) -> None:
         """Apply the archived revocations after `index`, also those beyond a gap."""
@@ -109,11 +129,8 @@ class Revocations:
                 self._failures.append(str(piece))
                 continue
             entries = (entry for entry in piece.indexed_entries() if entry.index > index)
-            revoked = {
-                command.name
-                for entry in entries
-                for command in commands_in(entry)
-                if isinstance(command, DeleteToken)
-            }
-            if revoked:
-                self._remove(revoked)
+            for command in (command for entry in entries for command in commands_in(entry)):
+                if isinstance(command, DeleteToken):
+                    self._remove({command.name})
+                elif isinstance(command, SetTokenMode):
+                    self.requires_tokens |= command.mode is TokenMode.REQUIRED

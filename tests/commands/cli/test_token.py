@@ -5,6 +5,9 @@ import re
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import pytest
+
+from cute_logger import AsyncClient, InvalidRequest
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
@@ -67,10 +70,29 @@ async def test_expiry_without_a_unit_is_refused() -> None:
         assert why in refused.stderr
 
 
+async def test_doctor_names_tokens_for_some_streams_and_all_groups(tmp_path: Path) -> None:
+    async with (
+        ProcessCluster.running(tmp_path, count=1, root_token="the-root-token") as node,
+        AsyncClient(node.urls, token="the-root-token") as log,
+    ):
+        with pytest.raises(InvalidRequest, match=r"must also name its groups.*groups=\[\]"):
+            await log.create_token("wide", "read", streams="orders")
+        wide = await log.create_token("wide", "read", streams="orders", groups="*")
+        await log.create_token("narrow", "write", streams="orders", groups=[])
+        await log.create_token("unlimited", "write")
+        await log.tokens()
+        for token, expected in ("the-root-token", 1), (wide, 0):
+            done = await cute_here("doctor", "--server", *node.urls, CUTE_TOKEN=token)
+            assert done.stdout.count(b"may use all groups: wide.") == expected
+
+
 async def test_token_is_declared_once(client, shell) -> None:
     line = "token create declared --if-missing --role read --streams a,b --expires 1d"
-    assert (await shell(f"{line} --dry-run")).code == 1
-    assert (await shell(line)).stdout.startswith(b"cute_")
+    for refused_line in line, f"{line} --dry-run", line.replace("--if-missing", ""):
+        refused = await shell(refused_line)
+        assert (refused.code, "missing --groups" in refused.stderr) == (2, True)
+    assert (await shell(f"{line} --groups '*' --dry-run")).code == 1
+    assert (await shell(f"{line} --groups '*'")).stdout.startswith(b"cute_")
     before = await client.tokens()
     again = await shell(line.replace("a,b", "b,a"))
     assert (again.code, again.stdout) == (0, b"")
@@ -87,6 +109,6 @@ async def test_token_is_declared_once(client, shell) -> None:
         assert (refused.code, "expected" in refused.stderr) == (1, True), other
     assert await client.tokens() == before
     await client.revoke_token("declared")
-    await client.create_token("declared", "read", streams=["a", "b"], expires_in_ms=1)
+    await client.create_token("declared", "read", streams=["a", "b"], groups=["*"], expires_in_ms=1)
     assert "expired" in (await shell(line)).stderr
     await client.revoke_token("declared")
