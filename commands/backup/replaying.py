@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
 
+from cute_logger.replication.engine.clocks import wall_time_of
 from cute_logger.replication.engine.forced_recovery import WRITE_BYTES
-from cute_logger.replication.engine.job_delays import wall_time_of
 from cute_logger.replication.engine.offline_replay import (
     CompactionDiffers,
     discard_backlog,

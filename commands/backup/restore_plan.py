@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from cute_logger.replication.engine.job_delays import wall_time_of
+from cute_logger.replication.engine.clocks import wall_time_of
 from cute_logger.replication.engine.recovery import Recovered
 from cute_logger.replication.state.machine import StateMachine
 

@@ -42,7 +42,8 @@ from ..state.idempotency_keys import body_digest
 from ..state.machine import StateMachine
 from ..state.sections import Snapshot
 from ..streams.inspection.survey import StreamExtent, Survey, extents, replay, survey
-from .job_delays import correct_delays, wall_time_of
+from .clocks import wall_time_of
+from .job_delays import correct_delays
 from .recovery import Recovered, open_folder, recover
 from .rollbacks import disk_id_known_to
 

@@ -20,20 +20,6 @@ from ..streams.disk.stream_files import StreamFiles
 _READ_BYTES = 1 << 16
 
 
-def wall_time_of(machine: StateMachine, at_least_ms: int = 0) -> int:
-    """Estimate the wall time, in ms since the epoch, that matches the state's log time.
-
-    It is derived from the newest append, so it is too early by any outage since then.
-    """
-    appends = (
-        (row.last_at, stream.last_timestamp)
-        for stream in machine.streams.values()
-        if (row := stream.segments.newest()) is not None and stream.last_timestamp is not None
-    )
-    log_ms, wall_ms = max(appends, default=(0, 0))
-    return max(at_least_ms, wall_ms + machine.log_time - log_ms)
-
-
 def correct_delays(machine: StateMachine, files: StreamFiles, state_ms: int, now_ms: int) -> bool:
     """Reschedule delayed jobs for the time that passed between `state_ms` and `now_ms`.
 

@@ -8,7 +8,6 @@ headers if `headers` cannot represent them all.
 
 from __future__ import annotations
 
-import sys
 from contextlib import ExitStack, aclosing, suppress
 from itertools import count
 
