@@ -74,6 +74,7 @@ WAYS = {
     "GET /v1/streams/{stream}": Way("read", S),
     "PUT /v1/streams/{stream}": Way("write", S, {}),
     "PATCH /v1/streams/{stream}": Way("admin", S, {"config": {}}),
+    "POST /v1/streams/{stream}/preview": Way("admin", f"{S}/preview", {"config": {}}),
     "POST /v1/streams/{stream}/trim": Way("admin", f"{S}/trim", {"before": 0}),
     "POST /v1/streams/{stream}/resend": Way("write", f"{S}/resend", {"offset": 0}),
     "POST /v1/streams/{stream}/dismiss": Way("write", f"{S}/dismiss", {"offsets": []}),
