@@ -21,7 +21,7 @@ from typing import Final, NoReturn
 
 from ..common.tls.certificates import CHECK_S
 from ..replication.config import Address, address_text
-from ..replication.engine.token_guard import RootTokenMissing
+from ..replication.engine.recovery.token_guard import RootTokenMissing
 from ..replication.replica import Replica
 from ..replication.runtime.descriptors import descriptor_shares, limit_for
 from ..replication.runtime.memory import spare_memory_in_crowds, trim_after_bursts

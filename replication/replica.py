@@ -57,11 +57,11 @@ from .api.topics import Topics
 from .api.writes import Writes
 from .config import Limits, ReplicaConfig, Timing, copy_settings
 from .engine.assembly import assemble
-from .engine.cpu_watch import CpuWatch
 from .engine.engine import Engine, Host
-from .engine.forced_recovery import recover_at_startup
-from .engine.memory_watch import MemoryWatch
-from .engine.token_guard import check_at_startup
+from .engine.health.cpu_watch import CpuWatch
+from .engine.health.memory_watch import MemoryWatch
+from .engine.recovery.forced_recovery import recover_at_startup
+from .engine.recovery.token_guard import check_at_startup
 from .errors import ReplicationError
 from .model.metrics import Counters
 from .runtime import clock, descriptors, gc_tuning

@@ -130,9 +130,9 @@ def test_generated_reference_is_current(page: Path) -> None:
 
 
 LEVELS_BEFORE_THE_RISE = {
-    "replication/engine/clocks.py": {"LOG_TIME"},
+    "replication/engine/health/clocks.py": {"LOG_TIME"},
     "replication/engine/engine.py": {"LOG_TIME", "LIFTED_FENCES"},
-    "replication/engine/forced_recovery.py": {"FENCING"},
+    "replication/engine/recovery/forced_recovery.py": {"FENCING"},
     "replication/streams/global_order/order.py": {"GLOBAL_ORDER"},
 }
 """The code outside apply that meets a state below the base level, and the levels that it asks for.

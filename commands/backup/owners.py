@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from cute_logger.replication.engine.forced_recovery import EVENTS
+from cute_logger.replication.engine.recovery.forced_recovery import EVENTS
 from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.raft.members import Config
 from cute_logger.storage.errors import StorageError

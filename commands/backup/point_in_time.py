@@ -14,8 +14,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from typing import NamedTuple
 
-from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
-from cute_logger.replication.engine.recovery import Recovered
+from cute_logger.replication.engine.recovery.forced_recovery import WRITE_BYTES, write_applied
+from cute_logger.replication.engine.recovery.startup import Recovered
 from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.state.groups import GroupTable
 from cute_logger.replication.state.jobs import JobRows

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
 
-from cute_logger.replication.engine.clocks import wall_time_of
-from cute_logger.replication.engine.forced_recovery import WRITE_BYTES
-from cute_logger.replication.engine.offline_replay import (
+from cute_logger.replication.engine.health.clocks import wall_time_of
+from cute_logger.replication.engine.recovery.forced_recovery import WRITE_BYTES
+from cute_logger.replication.engine.recovery.offline_replay import (
     CompactionDiffers,
     discard_backlog,
     update_files,
 )
-from cute_logger.replication.engine.recovery import Recovered
+from cute_logger.replication.engine.recovery.startup import Recovered
 from cute_logger.replication.errors import BadEntry
 from cute_logger.replication.raft.upstream import COMMAND
 from cute_logger.replication.state.commands import (

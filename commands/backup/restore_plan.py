@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from cute_logger.replication.engine.clocks import wall_time_of
-from cute_logger.replication.engine.recovery import Recovered
+from cute_logger.replication.engine.health.clocks import wall_time_of
+from cute_logger.replication.engine.recovery.startup import Recovered
 from cute_logger.replication.state.machine import StateMachine
 
 from .catalog import Backup, BadBackup

@@ -16,9 +16,9 @@ from tempfile import TemporaryDirectory, gettempdir
 
 from cute_logger.common.units import approx_size
 from cute_logger.replication.config import Address, ReplicaConfig
-from cute_logger.replication.engine.forced_recovery import NoSpace, Recovery, rebootstrap
-from cute_logger.replication.engine.recovery import Recovered, open_folder
-from cute_logger.replication.engine.token_guard import require_tokens
+from cute_logger.replication.engine.recovery.forced_recovery import NoSpace, Recovery, rebootstrap
+from cute_logger.replication.engine.recovery.startup import Recovered, open_folder
+from cute_logger.replication.engine.recovery.token_guard import require_tokens
 from cute_logger.replication.state.release import release
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.filesystem import OS_FILES, FileSystem

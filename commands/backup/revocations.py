@@ -13,7 +13,10 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 
-from cute_logger.replication.engine.token_guard import has_protected_data, is_protected_checkpoint
+from cute_logger.replication.engine.recovery.token_guard import (
+    has_protected_data,
+    is_protected_checkpoint,
+)
 from cute_logger.replication.state.commands import DeleteToken, SetTokenMode
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.tokens import Token, TokenMode

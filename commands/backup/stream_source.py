@@ -13,8 +13,8 @@ from typing import IO, NamedTuple
 from msgspec.structs import replace
 
 from cute_logger.replication import levels
-from cute_logger.replication.engine.offline_replay import update_files
-from cute_logger.replication.engine.recovery import Recovered
+from cute_logger.replication.engine.recovery.offline_replay import update_files
+from cute_logger.replication.engine.recovery.startup import Recovered
 from cute_logger.replication.model.partitions import partitions_of
 from cute_logger.replication.state.added_partitions import Addition
 from cute_logger.replication.state.commands import DeleteStream, TrimStream

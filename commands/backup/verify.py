@@ -8,7 +8,7 @@ from itertools import zip_longest
 from typing import NamedTuple, TypeAlias
 
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.replication.engine.offline_replay import match_background_work
+from cute_logger.replication.engine.recovery.offline_replay import match_background_work
 
 from .archive import Archive, archives_in
 from .catalog import (

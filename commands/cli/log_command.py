@@ -13,7 +13,7 @@ from msgspec.structs import astuple
 
 from ...client import Record
 from ...common.headers import from_stored
-from ...replication.engine.fenced_folder import fence_of
+from ...replication.engine.recovery.fenced_folder import fence_of
 from ...replication.streams.inspection.dump import Dump, Row, Selection, UnknownName
 from ...replication.streams.inspection.export import Export, ExportedRecord
 from ...replication.streams.inspection.verification import Verification

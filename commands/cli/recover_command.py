@@ -16,8 +16,8 @@ from cute_logger.node.addresses import Address
 from cute_logger.node.setting_values import parse_cluster
 
 from ...common.units import approx_duration, approx_size, count_text
-from ...replication.engine.fenced_folder import overrule, read_fence, rejoin
-from ...replication.engine.forced_recovery import EVENTS, Recovery, force
+from ...replication.engine.recovery.fenced_folder import overrule, read_fence, rejoin
+from ...replication.engine.recovery.forced_recovery import EVENTS, Recovery, force
 from ...replication.model.partitions import FIRST_SUFFIX, partition_name
 from ...replication.streams.inspection.survey import StreamExtent, Survey, survey
 from ...storage.errors import FolderLocked, StorageError

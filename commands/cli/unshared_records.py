@@ -10,7 +10,7 @@ from contextlib import closing
 
 import click
 
-from ...replication.engine.fenced_folder import fence_of
+from ...replication.engine.recovery.fenced_folder import fence_of
 from ...replication.model.partitions import base_stream_name
 from ...replication.streams.inspection.export import Export
 from ...storage.filesystem import OS_FILES, make_folders

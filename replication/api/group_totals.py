@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from ..engine.clocks import Clocks
+from ..engine.health.clocks import Clocks
 from ..model.open_jobs import JobCounts
 from ..runtime import clock
 from ..runtime.steps import next_step

@@ -12,7 +12,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from ..engine.engine import TICK_S, Engine
-from ..engine.state_size import INDEX_BYTES, POSITION_BYTES, STREAM_BYTES
+from ..engine.upkeep.state_size import INDEX_BYTES, POSITION_BYTES, STREAM_BYTES
 from ..errors import LimitReached
 from ..model.partitions import partitions_of
 from ..state.added_partitions import shared_indexes

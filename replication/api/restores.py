@@ -7,7 +7,7 @@ from typing import Final, cast
 
 from .. import levels
 from ..engine.engine import Engine
-from ..engine.state_size import INDEX_BYTES, JOB_BYTES, STREAM_BYTES
+from ..engine.upkeep.state_size import INDEX_BYTES, JOB_BYTES, STREAM_BYTES
 from ..errors import DiskFull, InvalidRequest
 from ..model.restores import Piece, RestoreProgress, StreamOutline
 from ..model.types import StreamInfo

@@ -15,7 +15,7 @@ from ..raft.gate import Gate
 from ..raft.journal import RaftJournal
 from ..runtime.runtime import Runtime
 from .engine import Engine, Host
-from .recovery import Recovered
+from .recovery.startup import Recovered
 
 
 def assemble(

@@ -18,7 +18,7 @@ from ..runtime import clock
 from ..runtime.runtime import Runtime, WorkerThread
 from ..streams.disk.capacity import Capacity
 from ..streams.disk.work_context import WorkContext
-from .latencies import Latencies
+from .health.latencies import Latencies
 
 logger = logging.getLogger(__name__)
 

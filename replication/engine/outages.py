@@ -14,7 +14,7 @@ from ..raft.core import RaftCore
 from ..runtime import clock
 from ..state.jobs.queue import JobQueue
 from ..state.machine import StateMachine
-from .clocks import Clocks
+from .health.clocks import Clocks
 
 OUTAGE_S: Final = 2.0
 """Shortest time without a working leader that is an outage. An ordinary failover takes less."""

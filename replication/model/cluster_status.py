@@ -16,7 +16,7 @@ NodeStatus: TypeAlias = NodeInfo
 
 
 class Latency(msgspec.Struct, frozen=True, array_like=True):
-    """The current speed of a node's disk and links; `engine/latencies.py` measures it."""
+    """The current speed of a node's disk and links; `engine/health/latencies.py` measures it."""
 
     flush_us: Number | None
     disk_wait_us: Number

@@ -75,7 +75,7 @@ class Throttling(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CpuLimit:
-    """The process's CPU limit, and its recent effects; `engine/cpu_watch.py` measures them."""
+    """The process's CPU limit, and its recent effects, from `engine/health/cpu_watch.py`."""
 
     cores: float = math.inf
     throttled_share: float = 0.0

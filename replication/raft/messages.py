@@ -198,7 +198,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
     probe_bytes: Number = 0
     """From a leader, the size of the probes that its followers are to send to each other."""
     padding: bytes = b""
-    """The payload of a probe, which the receiver echoes at once; see `engine/link_load.py`."""
+    """The payload of a probe, which the receiver echoes at once; see `LinkLoad`."""
     log_time: tuple[Number, Number] | None = None
     """From a leader, its term and its log time in ms."""
     memory: MemoryLimit | None = None

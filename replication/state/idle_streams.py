@@ -2,7 +2,7 @@
 
 The leader proposes the deletion, and apply checks the rule again. So whatever is committed in
 between, such as an append, keeps the stream. The leader's own conditions are stricter: see
-`engine/idle_deletions.py`.
+`engine/upkeep/idle_deletions.py`.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ AUDIT: Final = "_audit"
 
 
 class TokenMode(Enum):
-    """Whether a node may serve this data without a root token; see `engine/token_guard.py`."""
+    """Whether a node may serve this data without a root token; see `TokenGuard`."""
 
     OPEN = "open"
     REQUIRED = "required"

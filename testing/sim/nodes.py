@@ -23,7 +23,7 @@ from ...node.config_sources import load_config
 from ...node.event_loop import new_event_loop
 from ...node.logs import extra_fields
 from ...replication.config import ReplicaConfig
-from ...replication.engine.forced_recovery import force
+from ...replication.engine.recovery.forced_recovery import force
 from ...replication.replica import Replica
 from ...replication.runtime import clock, mapped_reads, memory
 from ...storage.filesystem import FileSystem

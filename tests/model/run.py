@@ -17,7 +17,7 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 from cute_logger.client import AsyncClient, OutcomeUnknown
-from cute_logger.replication.engine.rollbacks import ROLLED_BACK
+from cute_logger.replication.engine.health.rollbacks import ROLLED_BACK
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
 

@@ -21,7 +21,7 @@ from cute_logger.client.transport.endpoints import BEHIND_MS
 from cute_logger.commands.backup import create
 from cute_logger.common.health.status import NodeInfo, member_of
 from cute_logger.node.kafka import follower_reads
-from cute_logger.replication.engine import reception
+from cute_logger.replication.engine.health import reception
 from support.command import cute_here
 from support.kafka import kafka
 from support.slow_proxy import PIECE_BYTES, SlowProxy

@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from cute_logger.client import AsyncClient
-from cute_logger.replication.engine import reports
+from cute_logger.replication.engine.health import reports
 from support.kafka import kafka
 from support.waiting import until
 

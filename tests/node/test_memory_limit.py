@@ -17,7 +17,7 @@ from cute_logger.node.replica_settings import replica_config
 from cute_logger.node.setting_values import parse_memory_limit
 from cute_logger.replication import errors
 from cute_logger.replication.engine.engine import TICK_S
-from cute_logger.replication.engine.state_size import StateSize
+from cute_logger.replication.engine.upkeep.state_size import StateSize
 from cute_logger.replication.runtime.system_memory import read_limit
 from support import door, kafka, otlp
 from support.activity import refusals

@@ -12,8 +12,8 @@ import pytest
 
 from cute_logger.common.units import GiB, MiB
 from cute_logger.replication import replica
-from cute_logger.replication.engine import memory_watch
-from cute_logger.replication.engine.memory_watch import LIMIT_CHECK_S, MemoryWatch
+from cute_logger.replication.engine.health import memory_watch
+from cute_logger.replication.engine.health.memory_watch import LIMIT_CHECK_S, MemoryWatch
 from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.runtime.system_memory import anonymous_bytes
 

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from cute_logger.replication import levels
-from cute_logger.replication.engine.clocks import Clocks
 from cute_logger.replication.engine.engine import Engine
+from cute_logger.replication.engine.health.clocks import Clocks
 from cute_logger.replication.raft.messages import Hello, encode_frame
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.state.commands import (

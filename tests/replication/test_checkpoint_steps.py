@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from cute_logger.replication.engine.recovery import recover
+from cute_logger.replication.engine.recovery.startup import recover
 from cute_logger.replication.runtime.runtime import take_step
 from cute_logger.replication.state.commands import (
     Command,

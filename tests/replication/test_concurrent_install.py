@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.engine.recovery import recover
+from cute_logger.replication.engine.recovery.startup import recover
 from cute_logger.replication.raft.messages import SnapshotData, SnapshotOffer, SnapshotRead
 from cute_logger.replication.runtime.descriptors import OWN_FILES
 from cute_logger.replication.state.commands import CreateStream, encode_commands

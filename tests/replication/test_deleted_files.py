@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.engine import folder_watch
+from cute_logger.replication.engine.upkeep import folder_watch
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.runtime.runtime import WorkerThread, raise_if_failed
 from cute_logger.storage.errors import FolderLocked

@@ -10,7 +10,7 @@ import pytest
 
 from cute_logger.common.health import availability
 from cute_logger.replication.config import ReplicaConfig, address_text
-from cute_logger.replication.engine import reports
+from cute_logger.replication.engine.health import reports
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.replica import Replica
 from support.ports import free_ports

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cute_logger.replication import replica
-from cute_logger.replication.engine.handover import RELIEVE_S
+from cute_logger.replication.engine.health.handover import RELIEVE_S
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.runtime import clock
 from support.replicas import DEADLINE_S, FAST, MakeCluster

@@ -15,9 +15,9 @@ import msgspec
 import pytest
 
 from cute_logger.replication.config import Limits, ReplicaConfig
-from cute_logger.replication.engine.fenced_folder import overrule, read_fence, rejoin
-from cute_logger.replication.engine.forced_recovery import NotConfirmed, force, rebootstrap
-from cute_logger.replication.engine.recovery import open_folder
+from cute_logger.replication.engine.recovery.fenced_folder import overrule, read_fence, rejoin
+from cute_logger.replication.engine.recovery.forced_recovery import NotConfirmed, force, rebootstrap
+from cute_logger.replication.engine.recovery.startup import open_folder
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.types import Append

@@ -11,9 +11,9 @@ import pytest
 
 from cute_logger.replication import levels
 from cute_logger.replication.config import ReplicaConfig
-from cute_logger.replication.engine import reports
-from cute_logger.replication.engine.forced_recovery import force, rebootstrap
-from cute_logger.replication.engine.recovery import open_folder
+from cute_logger.replication.engine.health import reports
+from cute_logger.replication.engine.recovery.forced_recovery import force, rebootstrap
+from cute_logger.replication.engine.recovery.startup import open_folder
 from cute_logger.replication.errors import UnknownMember
 from cute_logger.replication.raft import bootstrap
 from cute_logger.replication.raft.members import Config, Member, with_former_voters

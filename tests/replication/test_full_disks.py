@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.engine import reports
+from cute_logger.replication.engine.health import reports
 from cute_logger.replication.errors import DiskFull
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.runtime import clock, descriptors

@@ -10,7 +10,7 @@ import shutil
 import pytest
 
 from cute_logger.replication.config import ReplicaConfig
-from cute_logger.replication.engine import reports
+from cute_logger.replication.engine.health import reports
 from cute_logger.replication.errors import (
     MembershipConflict,
     NoLeader,

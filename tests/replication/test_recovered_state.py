@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.replication.engine import forced_recovery
-from cute_logger.replication.engine.recovery import Recovered, recover
+from cute_logger.replication.engine.recovery import forced_recovery
+from cute_logger.replication.engine.recovery.startup import Recovered, recover
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.raft.members import Config, Member, encode_config
 from cute_logger.replication.raft.upstream import MEMBERS

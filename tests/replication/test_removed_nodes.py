@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.engine import reports
+from cute_logger.replication.engine.health import reports
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
     AppendEntries,

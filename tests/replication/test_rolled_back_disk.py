@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.engine import rollbacks
-from cute_logger.replication.engine.fenced_folder import rejoin
-from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.engine.health import rollbacks
+from cute_logger.replication.engine.recovery.fenced_folder import rejoin
+from cute_logger.replication.engine.recovery.forced_recovery import force
 from cute_logger.replication.raft.fatal import CommitConflict
 from cute_logger.replication.raft.messages import CommitMark
 from cute_logger.replication.replica import Replica

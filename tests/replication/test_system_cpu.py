@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from cute_logger.common.health.resources import THROTTLING_WINDOW_S
-from cute_logger.replication.engine import cpu_watch
-from cute_logger.replication.engine.cpu_watch import CpuWatch
-from cute_logger.replication.engine.flush_times import HORIZONS_S
-from cute_logger.replication.engine.memory_watch import LIMIT_CHECK_S
+from cute_logger.replication.engine.health import cpu_watch
+from cute_logger.replication.engine.health.cpu_watch import CpuWatch
+from cute_logger.replication.engine.health.flush_times import HORIZONS_S
+from cute_logger.replication.engine.health.memory_watch import LIMIT_CHECK_S
 from cute_logger.replication.model.metrics import Counters, CpuLimit, Throttling
 from cute_logger.replication.runtime.control_groups import KernelFiles
 from cute_logger.replication.runtime.system_cpu import read_quota

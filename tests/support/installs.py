@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 from cute_logger.replication.config import Limits, ReplicaConfig, Timing
-from cute_logger.replication.engine.recovery import Recovered, recover
+from cute_logger.replication.engine.recovery.startup import Recovered, recover
 from cute_logger.replication.model.metrics import Counters
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.gate import Gate

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from cute_logger.client import AsyncClient, ClusterInfo
-from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.engine.recovery.forced_recovery import force
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import ProcessCluster
 

@@ -19,7 +19,7 @@ import pytest
 from confluent_kafka import KafkaException, Producer
 
 from cute_logger import Client, OutcomeUnknown, TxAppend, Unchanged
-from cute_logger.replication.engine.reports import LAG_S
+from cute_logger.replication.engine.health.reports import LAG_S
 from cute_logger.testing import CuteCluster, Program
 from support.extent import sampled
 from support.waiting import DEADLINE_S, until_blocking

@@ -25,7 +25,7 @@ from .owners import chosen_owner, owner_option
 from .stream_option import checked_streams
 
 if TYPE_CHECKING:
-    from cute_logger.replication.engine.forced_recovery import Recovery
+    from cute_logger.replication.engine.recovery.forced_recovery import Recovery
 
     from ...backup.replaying import ArchiveReplay
     from ...backup.restore_plan import RestorePlan

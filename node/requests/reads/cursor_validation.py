@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cute_logger.common.units import MiB
-from cute_logger.replication.engine.forced_recovery import EVENTS, Recovery
+from cute_logger.replication.engine.recovery.forced_recovery import EVENTS, Recovery
 from cute_logger.replication.errors import UnknownStream
 from cute_logger.replication.replica import Replica
 

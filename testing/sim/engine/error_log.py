@@ -15,8 +15,8 @@ MAY_LOG_ERRORS = ("cute_logger.replication.streams.snapshots.catchup",)
 MAY_LOG_ERRORS_ON_ROT = (
     "cute_logger.replication.streams.repair.scrub",
     "cute_logger.replication.engine.log_writer",
-    "cute_logger.replication.engine.recovery",
-    "cute_logger.replication.engine.rollbacks",
+    "cute_logger.replication.engine.recovery.startup",
+    "cute_logger.replication.engine.health.rollbacks",
     "cute_logger.replication.raft.leading",
     "cute_logger.replication.streams.snapshots.source",
 )

@@ -12,7 +12,9 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from cute_logger.replication.engine import forced_recovery, link_load, log_writer
+from cute_logger.replication.engine import log_writer
+from cute_logger.replication.engine.health import link_load
+from cute_logger.replication.engine.recovery import forced_recovery
 from cute_logger.replication.raft import applying, leading, progress, upstream
 from cute_logger.replication.raft.upstream import Peer
 from cute_logger.replication.runtime import clock, descriptors, mapped_reads, memory

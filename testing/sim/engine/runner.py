@@ -10,7 +10,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import Protocol
 
-from cute_logger.replication.engine.forced_recovery import EVENTS
+from cute_logger.replication.engine.recovery.forced_recovery import EVENTS
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.errors import CorruptBatch, StorageError

@@ -13,7 +13,7 @@ from itertools import count, product
 from random import Random
 
 from cute_logger.replication.api.writes import build_append_command
-from cute_logger.replication.engine import fenced_folder, forced_recovery
+from cute_logger.replication.engine.recovery import fenced_folder, forced_recovery
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.raft.members import with_member

@@ -1,15 +1,15 @@
 """One run of a node, from its recovery to its crash: the real `RaftCore`, and what surrounds it.
 
-This class stands in for `engine/recovery.py`, `engine/engine.py` and the state machine. It decides
-nothing about Raft, and shows all that goes in and out of the core to an `Observer`.
+This class stands in for `engine/recovery/startup.py`, `engine/engine.py` and the state machine.
+It decides nothing about Raft, and shows all that goes in and out of the core to an `Observer`.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from cute_logger.replication.engine.health.reports import LEADERLESS_S
 from cute_logger.replication.engine.log_writer import LOAD_BYTES
-from cute_logger.replication.engine.reports import LEADERLESS_S
 from cute_logger.replication.raft.commit_marks import CommitMarks
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.gate import Gate

@@ -14,7 +14,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Gap, SessionLost, TxAppend, TxCommit
 from cute_logger.node.replica_settings import replica_config
-from cute_logger.replication.engine import forced_recovery
+from cute_logger.replication.engine.recovery import forced_recovery
 from cute_logger.replication.state.commands import Tick
 from cute_logger.storage.filesystem import OS_FILES
 from support.command import cute_here

@@ -13,7 +13,7 @@ import pytest
 
 from cute_logger.commands.cli.main import run
 from cute_logger.replication.config import ReplicaConfig
-from cute_logger.replication.engine.recovery import open_folder
+from cute_logger.replication.engine.recovery.startup import open_folder
 from cute_logger.replication.raft.upstream import NOOP
 from cute_logger.storage.filesystem import OsFile, OsFileSystem
 from cute_logger.storage.folder.data_folder import DataFolder

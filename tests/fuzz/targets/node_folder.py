@@ -1,4 +1,4 @@
-"""Fuzz startup from a data folder with damage anywhere: `replication.engine.recovery`."""
+"""Fuzz startup from a data folder with damage anywhere: `recovery/startup.py`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import cache
 
 from cute_logger.replication.config import Limits, ReplicaConfig
-from cute_logger.replication.engine.recovery import Recovered, recover
+from cute_logger.replication.engine.recovery.startup import Recovered, recover
 from cute_logger.replication.raft.members import Config, Member, encode_config
 from cute_logger.replication.raft.upstream import COMMAND, MEMBERS
 from cute_logger.replication.state import sections as snapshot

@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 from cute_logger.replication.config import Limits, ReplicaConfig
-from cute_logger.replication.engine.recovery import Recovered, recover
+from cute_logger.replication.engine.recovery.startup import Recovered, recover
 from cute_logger.replication.raft.messages import (
     Message,
     SnapshotData,

@@ -20,7 +20,7 @@ from cute_logger.replication import replica
 from cute_logger.replication.api.monitoring import figures, losses, names, waits
 from cute_logger.replication.api.monitoring.waits import WaitingTimes
 from cute_logger.replication.engine import engine
-from cute_logger.replication.engine.clocks import Clocks
+from cute_logger.replication.engine.health.clocks import Clocks
 from support.background import until_settled
 from support.kafka import join_alone, kafka
 from support.waiting import DEADLINE_S

@@ -10,7 +10,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer
 
 from cute_logger.node.kafka.groups import group
-from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.engine.recovery.forced_recovery import force
 from support.kafka import DEADLINE_S, kafka, one
 
 from .test_replaced_topics import while_away

@@ -13,7 +13,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from cute_logger.client import AsyncClient
-from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.engine.recovery.forced_recovery import force
 from cute_logger.replication.state import machine as machine_module
 from cute_logger.replication.state.commands import TrimStream
 from cute_logger.replication.state.kafka import open_transactions

@@ -18,7 +18,11 @@ from cute_logger.client import (
 from cute_logger.common.attempts import IF_STREAM_ID_HEADER
 from cute_logger.node.kafka.protocol.errors import INVALID_PARTITIONS, INVALID_REQUEST
 from cute_logger.replication import errors
-from cute_logger.replication.engine.state_size import INDEX_BYTES, POSITION_BYTES, STREAM_BYTES
+from cute_logger.replication.engine.upkeep.state_size import (
+    INDEX_BYTES,
+    POSITION_BYTES,
+    STREAM_BYTES,
+)
 from support.kafka import kafka
 from support.waiting import DEADLINE_S, until
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.engine.clocks import Clocks
+from cute_logger.replication.engine.health.clocks import Clocks
 from cute_logger.replication.state import retention
 from cute_logger.replication.state.commands import AppendBatch
 from cute_logger.replication.state.machine import StateMachine

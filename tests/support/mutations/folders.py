@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.replication.engine import recovery
+from cute_logger.replication.engine.recovery import startup
 from cute_logger.storage.errors import Damaged
 from cute_logger.storage.filesystem import FileSystem
 from cute_logger.storage.folder import checkpoint
@@ -74,4 +74,4 @@ def _(patch: pytest.MonkeyPatch) -> None:
                 inner.setattr(folder, "_new_disk_id", lambda: disk_id)
             set_aside(path, node_id, files)
 
-    patch.setattr(recovery, "set_aside", keep_disk_id)
+    patch.setattr(startup, "set_aside", keep_disk_id)

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import pytest
 
-from cute_logger.replication.engine import flush_times, handover
-from cute_logger.replication.engine.flush_times import FlushTimes
-from cute_logger.replication.engine.latencies import Latencies
-from cute_logger.replication.engine.link_load import LinkLoad
+from cute_logger.replication.engine.health import flush_times, handover
+from cute_logger.replication.engine.health.flush_times import FlushTimes
+from cute_logger.replication.engine.health.latencies import Latencies
+from cute_logger.replication.engine.health.link_load import LinkLoad
 from cute_logger.replication.raft.elections import ElectionTimeout
 from cute_logger.replication.raft.gate import Gate
 from cute_logger.replication.raft.progress import Tracker

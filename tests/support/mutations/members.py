@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cute_logger.replication.engine import recovery
+from cute_logger.replication.engine.recovery import startup
 from cute_logger.replication.raft import core as raft
 from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.leading import Leadership
@@ -45,12 +45,12 @@ def majority_bootstraps(patch: pytest.MonkeyPatch) -> None:
 
 @mutation(
     "the members in the log are not read at the start",
-    "recovery._collect_members",
+    "startup._collect_members",
     "members",
     is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(recovery, "MEMBERS", b"never")
+    patch.setattr(startup, "MEMBERS", b"never")
 
 
 @mutation("the members are not in the snapshot", "Snapshot.__init__", "members")

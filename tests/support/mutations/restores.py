@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from cute_logger.replication.engine import forced_recovery
-from cute_logger.replication.engine.recovery import open_folder
+from cute_logger.replication.engine.recovery import forced_recovery
+from cute_logger.replication.engine.recovery.startup import open_folder
 from cute_logger.replication.state.groups import GroupTable
 from cute_logger.testing.sim.engine.modes import Mode
 from cute_logger.testing.sim.engine.world.disk import SimDisk

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.engine import forced_recovery
-from cute_logger.replication.engine.follower_lag import FollowerLag
+from cute_logger.replication.engine.health.follower_lag import FollowerLag
+from cute_logger.replication.engine.recovery import forced_recovery
 from cute_logger.replication.raft import fence
 from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.core import RaftCore

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.engine import recovery
+from cute_logger.replication.engine.recovery import startup
 from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.streams.disk.checkpoints import Persistence
 from cute_logger.replication.streams.disk.stream_files import StreamFiles
@@ -80,7 +80,7 @@ def put_in_place_by_half(patch: pytest.MonkeyPatch) -> None:
             for path in install._pieces(files, folder):
                 install._install_piece(files, path)
 
-    patch.setattr(recovery, "finish_install", finish)
+    patch.setattr(startup, "finish_install", finish)
 
 
 @mutation("a fetched snapshot is committed before it is synced", "Staging.write_piece", "snapshots")

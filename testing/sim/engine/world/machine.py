@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from random import Random
 
-from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.engine.recovery.forced_recovery import force
 
 from .disk import SimDisk
 from .process import Process

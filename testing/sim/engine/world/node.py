@@ -11,7 +11,7 @@ from typing import Any
 from cute_logger.replication.config import ReplicaConfig
 from cute_logger.replication.engine.assembly import assemble
 from cute_logger.replication.engine.engine import Engine, Host
-from cute_logger.replication.engine.recovery import Recovered, recover
+from cute_logger.replication.engine.recovery.startup import Recovered, recover
 from cute_logger.replication.errors import DiskFull, Refused
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.metrics import Counters

@@ -8,7 +8,7 @@ from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.api.writes import Writes
 from cute_logger.replication.config import Limits
 from cute_logger.replication.engine.engine import Engine
-from cute_logger.replication.engine.recovery import Recovered
+from cute_logger.replication.engine.recovery.startup import Recovered
 
 from .event_loop import SimLoop
 from .runtime import SimRuntime

@@ -12,8 +12,8 @@ import pytest
 
 from cute_logger.commands.cli.failback import _fetch_leader_status
 from cute_logger.replication.api.members import Members
-from cute_logger.replication.engine.handover import SLOW_DISK, Fault, Handover
-from cute_logger.replication.engine.latencies import Latencies
+from cute_logger.replication.engine.health.handover import SLOW_DISK, Fault, Handover
+from cute_logger.replication.engine.health.latencies import Latencies
 from cute_logger.replication.errors import MembershipConflict, OutcomeUnknown
 from support.command import cute_here
 from support.waiting import until

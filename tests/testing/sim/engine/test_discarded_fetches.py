@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cute_logger.replication.engine.recovery import recover
+from cute_logger.replication.engine.recovery.startup import recover
 from cute_logger.replication.streams.snapshots.staging import Piece, Staging
 from support.installs import (
     CONFIG,

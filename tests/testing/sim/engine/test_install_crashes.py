@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from cute_logger.replication.engine.recovery import recover
+from cute_logger.replication.engine.recovery.startup import recover
 from cute_logger.replication.streams.disk.local_extent import LocalExtent
 from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, plan_pieces
 from cute_logger.storage.log.log import LogState

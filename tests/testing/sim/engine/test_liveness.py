@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.replication.engine.handover import Handover
+from cute_logger.replication.engine.health.handover import Handover
 from cute_logger.testing.sim.engine import liveness
 from cute_logger.testing.sim.engine.faults import lasting
 from cute_logger.testing.sim.engine.modes import LIVENESS, Mode

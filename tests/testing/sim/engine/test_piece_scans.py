@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.replication.engine.recovery import recover
+from cute_logger.replication.engine.recovery.startup import recover
 from cute_logger.replication.streams.snapshots import catchup
 from cute_logger.replication.streams.snapshots import staging as staging_module
 from cute_logger.replication.streams.snapshots.piece_scan import PieceScan

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import pytest
 
-from cute_logger.replication.engine.forced_recovery import EVENTS, Recovery, force
-from cute_logger.replication.engine.recovery import Recovered, open_folder
+from cute_logger.replication.engine.recovery.forced_recovery import EVENTS, Recovery, force
+from cute_logger.replication.engine.recovery.startup import Recovered, open_folder
 from cute_logger.replication.raft.upstream import COMMAND
 from cute_logger.replication.streams.inspection.survey import replay
 from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped

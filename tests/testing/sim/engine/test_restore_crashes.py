@@ -13,8 +13,8 @@ from cute_logger.commands.backup.catalog import Backup, SegmentPiece
 from cute_logger.commands.backup.location import BackupLocation, Folder
 from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.commands.backup.restoring import build
-from cute_logger.replication.engine.forced_recovery import EVENTS
-from cute_logger.replication.engine.recovery import open_folder
+from cute_logger.replication.engine.recovery.forced_recovery import EVENTS
+from cute_logger.replication.engine.recovery.startup import open_folder
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import RESTORING_NAME

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.config import ReplicaConfig
-from cute_logger.replication.engine import forced_recovery, recovery
+from cute_logger.replication.engine.recovery import forced_recovery, startup
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.state import disk_backlog
 from cute_logger.replication.state.commands import CreateStream, DeleteStream
@@ -279,7 +279,7 @@ def test_hollow_segments_are_damage_if_their_record_is_unreadable() -> None:
     with returning() as case:
         stop_without_room(case)
         case.node.disk.find_file(RECORD).rot(30, b"\1")
-        with closing(recovery.recover(case.node._config(), case.node.disk)) as recovered:
+        with closing(startup.recover(case.node._config(), case.node.disk)) as recovered:
             assert recovered.folder.disk_id == case.node.disk_id
             assert recovered.stream_files.detected_damage
             with pytest.raises(DamagedBatch):
@@ -293,7 +293,7 @@ def test_hollow_segments_are_no_damage_after_a_rollback() -> None:
             folder.renew_disk_id("a test")
         with StoppedFolder.open(DATA, case.node.disk) as stopped:
             assert not any(each.is_damage for each in verification.Verification(stopped).run())
-        with closing(recovery.recover(case.node._config(), case.node.disk)) as recovered:
+        with closing(startup.recover(case.node._config(), case.node.disk)) as recovered:
             assert recovered.stream_files.given_up.ends
             assert recovered.stream_files.detected_damage == []
 
@@ -316,7 +316,7 @@ def forced_recovery_keeps_all_other_records() -> None:
         cluster = {node.id: (node.id, 0)}
         forced_recovery.force(DATA, node.id, cluster, stop_without_room(case), files=node.disk)
         config = ReplicaConfig(node.id, DATA, (node.id, 0), {})
-        with closing(recovery.recover(config, node.disk)) as recovered:
+        with closing(startup.recover(config, node.disk)) as recovered:
             files = recovered.stream_files
             assert files.detected_damage == []
             assert files.given_up == GivenUp()

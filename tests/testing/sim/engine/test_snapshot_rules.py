@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.engine.recovery import Recovered, recover
+from cute_logger.replication.engine.recovery.startup import Recovered, recover
 from cute_logger.replication.raft.messages import SnapshotData, SnapshotOffer, SnapshotRead
 from cute_logger.replication.state.commands import DeleteStream, TrimStream, encode_commands
 from cute_logger.replication.streams.disk.checkpoints import Persistence

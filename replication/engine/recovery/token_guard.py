@@ -1,0 +1,157 @@
+"""Keeping data that tokens have protected from a node that has no root token.
+
+Such a node would serve everybody. So the leader records when all members have a root token, and
+from then on a node without one stops before it serves:
+
+    OPEN      becomes REQUIRED once no member is known to lack a root token
+    REQUIRED  becomes WAIVED only by an administrator's command
+    WAIVED    becomes OPEN once no member is known to have a root token
+
+Below feature level 10 the state cannot record that. There the evidence is a mark in the data
+folder, or an audit stream together with a peer that has a root token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from ....common.root_keys import RootKeys
+from ....storage.errors import StorageError
+from ... import levels
+from ...raft.messages import Hello
+from ...raft.upstream import COMMAND
+from ...state.commands import SetTokenMode, decode_commands
+from ...state.machine import StateMachine
+from ...state.sections import LEVEL_TAG, StreamRow, decode_section, level_in, tag_of
+from ...state.tokens import AUDIT, TokenMode, TokenModeRow
+from .startup import Recovered
+
+_SCAN_BYTES: Final = 1 << 20
+_MODE_TAG: Final = TokenModeRow.__struct_config__.tag
+_STREAM_TAG: Final = StreamRow.__struct_config__.tag
+
+
+class RootTokenMissing(StorageError):
+    """The node has no root token, but its data requires tokens."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "this data requires tokens, but the node has no root token: set root_token_file"
+            " (--root-token-file, CUTE_ROOT_TOKEN_FILE). A restored cluster may get a new token. To"
+            " run without tokens, start with one and run `cute token off`"
+        )
+
+
+class TokenGuard:
+    """One node's knowledge of which members have a root token."""
+
+    def __init__(self, recovered: Recovered, keys: RootKeys) -> None:
+        self.has_root_token = bool(keys)
+        self._machine = recovered.machine
+        self._members = recovered.members
+        self._was_protected = recovered.folder.was_protected
+        self._peers: dict[str, bool] = {}
+        """Whether each peer has a root token, if its `Hello` tells that."""
+
+    def on_introduced(self, peer: str, hello: Hello) -> None:
+        if hello.level >= levels.TOKEN_MODES:
+            self._peers[peer] = bool(hello.root_proofs)
+        else:
+            self._peers.pop(peer, None)
+
+    def members_without_token(self) -> list[str]:
+        """Return the members, including this node, that are known to have no root token."""
+        return [node for node, has_token in self._known_members() if not has_token]
+
+    def _known_members(self) -> Iterator[tuple[str, bool]]:
+        yield self._members.node_id, self.has_root_token
+        for member in self._members.newest.members:
+            if member.id in self._peers:
+                yield member.id, self._peers[member.id]
+
+    def due_mode(self) -> TokenMode | None:
+        """Return the mode that the leader has to propose now, if any."""
+        before, after = (
+            (TokenMode.OPEN, TokenMode.REQUIRED)
+            if self.has_root_token
+            else (TokenMode.WAIVED, TokenMode.OPEN)
+        )
+        machine = self._machine
+        if machine.tokens.mode is not before or machine.feature_level < levels.TOKEN_MODES:
+            return None
+        do_all_agree = all(has == self.has_root_token for _, has in self._known_members())
+        return after if do_all_agree else None
+
+    @property
+    def is_exposed(self) -> bool:
+        """True if this node has no root token, and its applied state requires tokens."""
+        if self.has_root_token:
+            return False
+        machine = self._machine
+        if machine.feature_level >= levels.TOKEN_MODES:
+            return machine.tokens.mode is TokenMode.REQUIRED
+        return self._was_protected or (AUDIT in machine.streams and any(self._peers.values()))
+
+
+def has_protected_data(machine: StateMachine) -> bool:
+    """Return whether a saved state comes from a cluster that required tokens."""
+    has_audit = AUDIT in machine.streams
+    return _was_protected(machine.feature_level, machine.tokens.mode, has_audit=has_audit)
+
+
+def is_protected_checkpoint(sections: Iterable[bytes]) -> bool:
+    """Like `has_protected_data`, without loading the state. Raises BadCheckpoint."""
+    level, mode, has_audit = levels.FIRST_LEVEL, TokenMode.OPEN, False
+    for packed in sections:
+        tag = tag_of(packed)
+        if tag == LEVEL_TAG:
+            level = level_in([packed])
+        elif tag == _MODE_TAG or (tag == _STREAM_TAG and level < levels.TOKEN_MODES):
+            match decode_section(packed):
+                case TokenModeRow() as row:
+                    mode = row.mode
+                case StreamRow() as stream:
+                    has_audit |= stream.name == AUDIT
+    return _was_protected(level, mode, has_audit=has_audit)
+
+
+def _was_protected(level: int, mode: TokenMode, *, has_audit: bool) -> bool:
+    """Below feature level 10, data counts as protected if it ever was, as its audit shows."""
+    return mode is TokenMode.REQUIRED if level >= levels.TOKEN_MODES else has_audit
+
+
+def require_tokens(recovered: Recovered) -> None:
+    """Make the data of a stopped node require tokens. Blocks; raises OSError."""
+    if recovered.machine.feature_level >= levels.TOKEN_MODES:
+        recovered.machine.tokens.mode = TokenMode.REQUIRED
+    else:
+        recovered.folder.mark_protected()
+
+
+def check_at_startup(recovered: Recovered, keys: RootKeys) -> None:
+    """Raise RootTokenMissing if the node must not start; else keep the evidence for next time.
+
+    Blocks; raises OSError.
+    """
+    if TokenGuard(recovered, keys).is_exposed and not _may_be_waived(recovered):
+        raise RootTokenMissing
+    machine = recovered.machine
+    is_unrecorded = machine.cluster_id is not None and machine.feature_level < levels.TOKEN_MODES
+    if keys and is_unrecorded and not recovered.folder.was_protected:
+        recovered.folder.mark_protected()
+
+
+def _may_be_waived(recovered: Recovered) -> bool:
+    """Return whether the log after the checkpoint turns tokens off, as it may after a crash."""
+    wal, mode = recovered.wal, TokenMode.REQUIRED
+    at = recovered.machine.applied_index + 1
+    while at <= wal.last_index:
+        entries = wal.load(at, _SCAN_BYTES)()
+        for entry in entries:
+            if entry.payload[:1] == COMMAND:
+                for command in decode_commands(memoryview(entry.payload)[1:]):
+                    if isinstance(command, SetTokenMode):
+                        mode = command.mode
+        at = entries[-1].index + 1
+    return mode is not TokenMode.REQUIRED
