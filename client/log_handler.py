@@ -18,7 +18,6 @@ from weakref import WeakSet
 
 from ..common.log_lines import LOG_STREAM_CONFIG, add_fields
 from .api.base import nodes_and_trust
-from .arguments import checked_application_name, checked_stream, checked_token
 from .async_client import CLOSING_S
 from .blocking.client_loop import ClientLoop
 from .blocking.loop_thread import LoopThread
@@ -27,15 +26,16 @@ from .blocking.sent_future import SentFuture
 from .blocking.stderr import write_line
 from .blocking.waiting import Latch
 from .errors import ClientUnusable
-from .forks import after_fork, notice_fork
-from .json_values import to_json
-from .lazy import LazyAttribute
-from .native import thread_id, unpatched_attribute
+from .host.forks import after_fork, notice_fork
+from .host.lazy import LazyAttribute
+from .host.native import thread_id, unpatched_attribute
+from .parameters.arguments import checked_application_name, checked_stream, checked_token
 from .producer.config import ProducerConfig
 from .producer.producer import BatchingProducer
 from .record import Record
 from .sync_client import Client
 from .sync_producer import SyncProducer
+from .values.json_values import to_json
 
 KEPT_S = 3600.0
 """Longest time that buffered records wait for an unreachable cluster."""

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from ..common.units import KiB, MiB
-from .concurrency import REQUESTS_MAX
+from .aio.concurrency import REQUESTS_MAX
 from .models.streams import Page, StoredPage
 from .record import Record
 from .record_memory import memory_of

@@ -12,7 +12,7 @@ from msgspec import UNSET, UnsetType
 from ..common.headers import HeaderList, HeadersView, merge_headers, to_mapping, to_pairs
 from ..common.moments import due_header, due_ms, moment_ms
 from ..common.timestamp_units import timestamp_unit_error
-from .json_values import json_decoder, to_json
+from .values.json_values import json_decoder, to_json
 
 Data: TypeAlias = bytes | bytearray | memoryview | str
 """A key or value to send; a str is sent as UTF-8."""

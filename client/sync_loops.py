@@ -16,8 +16,8 @@ from .blocking.loop_thread import LoopThread
 from .consumer.consumer import Consumer
 from .errors import ClientUnusable
 from .models.groups import TxReceipt
+from .parameters.signatures import same_parameters_as
 from .record import Record
-from .signatures import same_parameters_as
 from .work.job import Job
 from .work.runner import Runner
 from .work.worker import Worker

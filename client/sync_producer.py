@@ -18,7 +18,7 @@ from .blocking.loop_thread import LoopThread
 from .blocking.process_end import process_end
 from .blocking.sent_future import SentFuture
 from .errors import ClientUnusable
-from .forks import notice_fork, same_process
+from .host.forks import notice_fork, same_process
 from .producer.bulk import Bulk, listed_values
 from .producer.producer import BatchingProducer, BlockExit, sized_row
 from .protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row

@@ -10,7 +10,7 @@ import msgspec
 
 from ..common.type_mismatch import TypeMismatch
 from ..common.where import first_name
-from .loggers import get_logger
+from .host.loggers import get_logger
 
 _log = get_logger(__name__)
 _WARNED_MAX = 1000

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from os import environ
 
-from ..client.transport.schemes import AdvertisedUrls, bare_tls_addresses, with_tls
+from ..client.transport.links.schemes import AdvertisedUrls, bare_tls_addresses, with_tls
 
 
 def has_token() -> bool:

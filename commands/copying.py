@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
-from cute_logger.client.concurrency import run_together
-from cute_logger.client.transport.transfer_size import TransferWindow
+from cute_logger.client.aio.concurrency import run_together
+from cute_logger.client.transport.calls.transfer_size import TransferWindow
 
 HELD_BYTES_MAX: Final = 16 << 20
 """Total size of the buffers at which all of them are sent."""

@@ -30,8 +30,8 @@ from .request_fault import (
 )
 
 if TYPE_CHECKING:
-    from ..client.transport.call import Call
     from ..client.transport.caller import ClusterCaller
+    from ..client.transport.calls.call import Call
 
 CALLER_MODULE: Final = "cute_logger.client.transport.caller"
 

@@ -12,7 +12,10 @@ from types import TracebackType
 from typing import Self
 
 from ...common.health.status import is_starting_alone
-from ..arguments import (
+from ..errors import BatchTooLarge, ClusterUnreachable, CuteError, RecordTooLarge, Unavailable
+from ..models.cluster import ClusterInfo, cluster_from
+from ..models.streams import stream_info_from
+from ..parameters.arguments import (
     checked_application_name,
     checked_choice,
     checked_count,
@@ -21,19 +24,16 @@ from ..arguments import (
     checked_timeout,
     checked_token,
 )
-from ..errors import BatchTooLarge, ClusterUnreachable, CuteError, RecordTooLarge, Unavailable
-from ..models.cluster import ClusterInfo, cluster_from
-from ..models.streams import stream_info_from
 from ..protocol import wire
-from ..transport.call import Call
 from ..transport.caller import ClusterCaller
-from ..transport.endpoints import Endpoints, ReadFrom
-from ..transport.freshness import CONSISTENCIES, NO_SESSION, UNBOUNDED, Freshness
-from ..transport.retry import Attempts
+from ..transport.calls.call import Call
+from ..transport.calls.freshness import CONSISTENCIES, NO_SESSION, UNBOUNDED, Freshness
+from ..transport.calls.retry import Attempts
+from ..transport.links.schemes import bare_tls_addresses, default_urls, with_tls
+from ..transport.links.trust import load_ca_context
+from ..transport.links.urls import split_urls
 from ..transport.routes import Routes
-from ..transport.schemes import bare_tls_addresses, default_urls, with_tls
-from ..transport.trust import load_ca_context
-from ..transport.urls import split_urls
+from ..transport.routing.endpoints import Endpoints, ReadFrom
 from .partial_results import PartialResults
 
 DEFAULT_TIMEOUT_S = 30.0

@@ -8,7 +8,7 @@ from ...common.client_report import CLIENTS_PATH, ClientReport
 from ..errors import CuteError, InvalidRequest
 from ..models.decoding import convert_response
 from ..protocol import wire
-from ..transport.call import Call
+from ..transport.calls.call import Call
 from .tokens import TokenCalls
 
 _WAIT_S = 4.0

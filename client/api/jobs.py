@@ -7,13 +7,13 @@ import sys
 from time import monotonic
 from typing import Literal
 
-from ..arguments import checked_count, checked_group, checked_stream
 from ..errors import PartitionRequired
 from ..models.groups import GroupPosition
 from ..models.jobs import JobInfo, jobs_from
 from ..models.streams import Page, StreamInfo
+from ..parameters.arguments import checked_count, checked_group, checked_stream
 from ..protocol import wire
-from ..transport.retry import Backoff
+from ..transport.calls.retry import Backoff
 from .dead_letters import DeadLetterCalls
 from .groups import GroupCalls
 from .topic import Topic, covers_topic

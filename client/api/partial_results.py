@@ -20,16 +20,16 @@ from typing import Any, Literal, TypeAlias
 
 from ...common.moments import moment_text
 from ..errors import CuteError, Gap, OffsetTrimmed, Refused, UnknownStream
-from ..loggers import get_logger
+from ..host.loggers import get_logger
 from ..models.conditions import Removal
 from ..models.log import LogPage, log_page_from
 from ..models.streams import Page, StreamInfo, parse_page, stream_info_from
 from ..partitions import first_partition, stored_name
 from ..protocol import wire
-from ..transport.call import Call
 from ..transport.caller import ClusterCaller
-from ..transport.freshness import NO_SESSION
-from ..transport.retry import Attempts
+from ..transport.calls.call import Call
+from ..transport.calls.freshness import NO_SESSION
+from ..transport.calls.retry import Attempts
 
 Times: TypeAlias = tuple[int | None, int | None]
 """The start and the exclusive end of a range of time, in ms."""

@@ -6,7 +6,7 @@ import base64
 import math
 from collections.abc import Mapping, Sequence, Set
 
-from ..arguments import checked_index
+from ..parameters.arguments import checked_index
 
 _EXPECTED = 'expected a list of terms such as [("type", ["Joined"]), ("tag", "course:1")]'
 

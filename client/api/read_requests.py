@@ -6,14 +6,14 @@ from typing import Any
 
 import msgspec
 
-from ..arguments import checked_stream
 from ..models.streams import Page, parse_page
+from ..parameters.arguments import checked_stream
 from ..protocol import wire
 from ..record import Record
-from ..transport.call import Call
 from ..transport.caller import ClusterCaller
-from ..transport.freshness import Freshness
-from ..transport.retry import Attempts
+from ..transport.calls.call import Call
+from ..transport.calls.freshness import Freshness
+from ..transport.calls.retry import Attempts
 from .read_options import ReadOptions
 
 

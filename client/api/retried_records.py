@@ -17,7 +17,7 @@ from ...common.moments import NOT_BEFORE
 from ..errors import IdempotencyConflict, PartitionRequired, Refused
 from ..record import Record
 from ..transport.caller import ClusterCaller
-from ..transport.retry import Attempts
+from ..transport.calls.retry import Attempts
 from .read_options import PAGE_RECORDS, ReadOptions
 from .reads import request_page
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ...common.token_scopes import matches_all, why_groups_are_needed
-from ..arguments import checked_count, checked_items
 from ..errors import InvalidRequest, Refused
 from ..models.tokens import TokenInfo, secret_from, tokens_from
+from ..parameters.arguments import checked_count, checked_items
 from ..protocol import wire
-from ..transport.call import Call
+from ..transport.calls.call import Call
 from .base import Calls
 
 

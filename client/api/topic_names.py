@@ -15,9 +15,9 @@ from ..errors import Refused
 from ..models.streams import streams_from
 from ..partitions import first_partition, partition_name, topic_name
 from ..protocol import wire
-from ..transport.call import Call
-from ..transport.retry import Attempts
-from ..transport.session import Session
+from ..transport.calls.call import Call
+from ..transport.calls.retry import Attempts
+from ..transport.calls.session import Session
 
 REFRESH_S: Final = 3.0
 """Time for which the results of listings are used."""

@@ -10,6 +10,7 @@ and wait for it, between any two steps. So that code
   interrupt has cut short.
 
 Everything else runs on the loop, where Python runs no signal handlers. An append or a read may
-start on the calling thread (`LoopThread.run_inline`, `transport/direct.py`): code that it can reach
-must await `Lifetime.switch_to_loop` before it uses asyncio, or state that only the loop may change.
+start on the calling thread (`LoopThread.run_inline`, `transport/links/direct.py`): code that it can
+reach must await `Lifetime.switch_to_loop` before it uses asyncio, or state that only the loop may
+change.
 """

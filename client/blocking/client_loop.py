@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from ..native import EndingThreads, start_thread, unpatched_attribute
-from ..transport.lifetime import BackgroundLoop
+from ..host.native import EndingThreads, start_thread, unpatched_attribute
+from ..transport.links.lifetime import BackgroundLoop
 
 HELPER_THREADS_MAX = 8
 """Maximum number of threads that resolve names and compress at once."""

@@ -16,9 +16,9 @@ from contextvars import Context, copy_context
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from ..forks import after_fork
-from ..loggers import set_thread_filter, thread_filter
-from ..native import EndingThreads, start_thread, thread_id, unpatched_attribute
+from ..host.forks import after_fork
+from ..host.loggers import set_thread_filter, thread_filter
+from ..host.native import EndingThreads, start_thread, thread_id, unpatched_attribute
 from .process_end import Hooks, process_end
 from .stderr import write_line
 

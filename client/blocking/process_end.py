@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from multiprocessing import current_process, parent_process, util
 from typing import Any, Final, NamedTuple
 
-from ..forks import after_fork, notice_fork
+from ..host.forks import after_fork, notice_fork
 
 _SERVER_POLL_S: Final = 0.1
 """Time between two searches for a uvicorn server, whose shutdown takes at least as long."""

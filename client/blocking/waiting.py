@@ -12,8 +12,8 @@ import threading
 from collections.abc import Callable
 from time import monotonic
 
-from ..native import is_patched, threads_are_greenlets, unpatched_attribute
-from ..platforms import acquire_interruptibly
+from ..host.native import is_patched, threads_are_greenlets, unpatched_attribute
+from ..host.platforms import acquire_interruptibly
 from .uwsgi import start_without_stop_signals
 
 

@@ -11,17 +11,17 @@ from itertools import islice
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Protocol, Self, get_args
 
+from ..aio.cancellation import shielded_cleanup
+from ..aio.concurrency import cancel_tasks, for_each
+from ..aio.iterators import mark_retrieved
+from ..api.generated_keys import GeneratedKey
 from ..api.groups import GroupCalls
-from ..arguments import checked_choice, checked_count, checked_timeout
-from ..cancellation import shielded_cleanup
-from ..concurrency import cancel_tasks, for_each
 from ..errors import ClientUnusable, ConditionFailed, CuteError
-from ..generated_keys import GeneratedKey
-from ..iterators import mark_retrieved
-from ..loggers import get_logger
+from ..host.loggers import get_logger
+from ..host.uptime import uptime_s
 from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
+from ..parameters.arguments import checked_choice, checked_count, checked_timeout
 from ..record import Record
-from ..uptime import uptime_s
 from .held_lease import NOTICE_S, POLL_S, HeldLease, Standby
 
 _log = get_logger(__name__)

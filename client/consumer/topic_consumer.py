@@ -19,13 +19,13 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from ..aio.concurrency import for_each
 from ..api.groups import GroupCalls
 from ..api.topic import Topic
-from ..arguments import checked_count
-from ..concurrency import for_each
 from ..errors import CuteError, Gap, PartitionRequired
-from ..loggers import get_logger
+from ..host.loggers import get_logger
 from ..models.groups import GroupPosition, Lease, TxAppend, TxCommit, TxReceipt
+from ..parameters.arguments import checked_count
 from ..partitions import first_partition
 from ..record import Record
 from ..tail.tail import Tail

@@ -13,9 +13,9 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from ...common.units import MiB
-from ..concurrency import REQUESTS_MAX
+from ..aio.concurrency import REQUESTS_MAX
 from ..errors import Gap
-from ..loggers import WarningLimit
+from ..host.loggers import WarningLimit
 from ..models.groups import Lease
 from ..models.streams import Page
 from ..read_budget import PageDecoder, ReadBudget

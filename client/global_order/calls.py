@@ -15,25 +15,25 @@ from time import monotonic
 from typing import Any
 
 from ...common.moments import looks_like_seconds
+from ..aio.iterators import each_record
 from ..api.groups import GroupCalls
 from ..api.read_options import to_epoch_ms
 from ..api.reads import PAGE_BYTES
 from ..api.record_filter import record_filter
-from ..arguments import (
+from ..consumer.consumer import Consumer, Start, starts_at_end
+from ..errors import CuteError
+from ..models.groups import Lease
+from ..models.log import LogPage
+from ..parameters.arguments import (
     checked_count,
     checked_group,
     checked_min_index,
     checked_patterns,
     checked_position,
 )
-from ..consumer.consumer import Consumer, Start, starts_at_end
-from ..errors import CuteError
-from ..iterators import each_record
-from ..models.groups import Lease
-from ..models.log import LogPage
+from ..parameters.signatures import same_parameters_as
 from ..record import Record
 from ..record_memory import emptied_on_failure
-from ..signatures import same_parameters_as
 from ..tail.tail import PROGRESS_S, OnGap
 from .consumer import LogConsumer
 from .options import Headers, LogOptions, Streams, end_time_ms

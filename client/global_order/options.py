@@ -11,11 +11,11 @@ from typing import TypeAlias
 from ...common.moments import is_time_not_offset, moment_ms, parse_position
 from ..api.read_options import ORDERS
 from ..api.record_filter import RecordFilter
-from ..arguments import checked_choice, checked_count, checked_items, checked_patterns
 from ..models.log import LogPage
+from ..parameters.arguments import checked_choice, checked_count, checked_items, checked_patterns
 from ..protocol import wire
 from ..protocol.wire import percent_encode
-from ..transport.freshness import CONSISTENCIES
+from ..transport.calls.freshness import CONSISTENCIES
 
 _LAST_MS = 253_402_300_799_999
 """The latest time that a datetime can represent."""

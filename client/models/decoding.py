@@ -14,7 +14,7 @@ from typing import Any, get_type_hints
 
 import msgspec
 
-from ..lazy import LazyAttribute
+from ..host.lazy import LazyAttribute
 from ..protocol.wire import MalformedResponse
 
 

@@ -16,9 +16,9 @@ from msgspec import UNSET, UnsetType
 
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError, MixedOutcome, Refused
-from ..json_values import is_pydantic, to_json
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
 from ..record import Data, Record, build_records, check_one_source
+from ..values.json_values import is_pydantic, to_json
 from .stored_failures import set_earlier_failure
 from .unchecked_failures import AnyFuture
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..arguments import checked_compression, checked_count
+from ..parameters.arguments import checked_compression, checked_count
 
 BATCH_RECORDS_MAX = 10_000
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Protocol
 
 from ..blocking.process_end import Hooks, process_end
 from ..blocking.stderr import write_line
-from ..loggers import get_logger
+from ..host.loggers import get_logger
 
 _log = get_logger(__name__)
 

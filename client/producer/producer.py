@@ -13,12 +13,12 @@ from typing import Self
 
 from msgspec import UNSET, UnsetType
 
+from ..aio.cancellation import shielded_cleanup
 from ..blocking.process_end import process_end
 from ..blocking.sent_future import SentFuture
-from ..cancellation import shielded_cleanup
-from ..delays import due_after, with_due_time
 from ..errors import ClientUnusable, CuteError, Refused
-from ..loggers import get_logger
+from ..host.loggers import get_logger
+from ..parameters.delays import due_after, with_due_time
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_size, to_row
 from ..record import Data, Record, build_record
 from ..transport.routes import Route

@@ -27,11 +27,11 @@ from ..errors import (
     SessionLost,
     Throttled,
 )
-from ..forks import current_process_id
+from ..host.forks import current_process_id
 from ..models.streams import Receipt
 from ..partitions import FIRST_SUFFIX
-from ..transport.lifetime import Lifetime
-from ..transport.retry import Attempts, refusal_or_unknown
+from ..transport.calls.retry import Attempts, refusal_or_unknown
+from ..transport.links.lifetime import Lifetime
 
 PRODUCERS_MAX = 64
 STREAMS_MAX = 10_000

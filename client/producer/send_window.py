@@ -38,8 +38,8 @@ from ..errors import (
     Refused,
 )
 from ..models.streams import Receipt
-from ..transport.progress import UPLOAD_BYTES_MIN
-from ..transport.retry import Attempts, is_retryable, outcome_unknown, refusal_or_unknown
+from ..transport.calls.retry import Attempts, is_retryable, outcome_unknown, refusal_or_unknown
+from ..transport.links.progress import UPLOAD_BYTES_MIN
 from .pending_batch import PendingBatch
 from .producer_pool import PRODUCER_LOST, RegisteredProducer
 from .stored_failures import without_tracebacks

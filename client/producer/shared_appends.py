@@ -1,4 +1,4 @@
-"""Concurrent appends of one small record each, which share a batch. See `transport/sharing.py`.
+"""Concurrent appends of one small record each, which share a batch; see `calls/sharing.py`.
 
 Appends are sent in the order of their calls, also to different streams. So only consecutive calls
 share a batch, and any other append waits for the calls before it to be sent.
@@ -25,10 +25,10 @@ from ..errors import InvalidRequest, PartitionRequired, RecordTooLarge, Refused
 from ..models.streams import Receipt
 from ..protocol.batches import PackedBody
 from ..record import Record
-from ..transport.failures import Withdrawn
-from ..transport.lifetime import Lifetime
-from ..transport.retry import Attempts, Sharing, outcome_unknown
-from ..transport.sharing import SharedRequest
+from ..transport.calls.retry import Attempts, Sharing, outcome_unknown
+from ..transport.calls.sharing import SharedRequest
+from ..transport.links.failures import Withdrawn
+from ..transport.links.lifetime import Lifetime
 from .producer_pool import ProducerPool, Stamp
 
 RECORD_BYTES_MAX = 2048

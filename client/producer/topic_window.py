@@ -18,12 +18,12 @@ from functools import partial
 from time import monotonic
 from typing import Final, TypeAlias
 
-from ..concurrency import cancel_tasks
+from ..aio.concurrency import cancel_tasks
 from ..errors import CuteError, OutcomeUnknown
 from ..models.streams import Receipt
 from ..partitions import first_partition
 from ..protocol.batches import RecordRow, packed_size
-from ..transport.retry import Attempts, is_retryable
+from ..transport.calls.retry import Attempts, is_retryable
 from ..transport.routes import Route
 from .config import ProducerConfig
 from .pending_batch import PendingBatch, Share

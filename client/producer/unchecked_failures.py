@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
-from ..loggers import get_logger
+from ..host.loggers import get_logger
 from .stored_failures import forget_raise
 
 _log = get_logger(__name__)

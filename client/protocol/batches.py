@@ -27,7 +27,7 @@ import msgspec
 
 from ...common.headers import from_stored, to_stored
 from ...common.signals import reraise_if_from_handler
-from ..lazy import importing
+from ..host.lazy import importing
 from ..record import NO_HEADERS, Record
 from .wire import MalformedResponse
 

@@ -19,7 +19,7 @@ from ..protocol.frames import PageHead
 from ..protocol.undecoded import UndecodedBatches
 from ..read_budget import PageDecoder
 from ..transport.caller import ClusterCaller
-from ..transport.framed import CREDIT_BYTES, Subscription
+from ..transport.links.framed import CREDIT_BYTES, Subscription
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,17 +8,17 @@ from math import inf
 from time import monotonic
 from typing import Literal, get_args
 
-from ..arguments import checked_choice
 from ..errors import (
     BeyondHighWatermark,
     Gap,
     OffsetTrimmed,
     Refused,
 )
-from ..loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
+from ..host.loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from ..models.streams import Page
+from ..parameters.arguments import checked_choice
 from ..record_memory import emptied_on_failure
-from ..transport.retry import Backoff, is_retryable
+from ..transport.calls.retry import Backoff, is_retryable
 from .pushed_pages import PushedPages
 
 _log = get_logger(__name__)

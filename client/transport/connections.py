@@ -21,24 +21,24 @@ from ..errors import (
 from ..models.cluster import ClusterInfo, cluster_from
 from ..protocol import wire
 from ..protocol.frames import ProblemResponse
-from . import selection
-from .call import Call
-from .diagnosis import Arrival, Diagnosis
-from .direct import BATCH_BYTES_MAX, DirectConnection, DirectHttp, DirectPool, DirectReads
-from .endpoints import Endpoints
-from .failures import NoResponse, NoRoute, NotSent, RefusedByProxy
-from .first_partition import with_bare_names
-from .framed import error_from_frame
-from .framed_pool import FramedPool, FramedResponse
-from .hedging import HEDGE_S, SCAN_EXTRA_S, HedgedRead, Hedging
-from .http import HttpPool, HttpResponse, build_response, parse_destination
-from .leader_watch import LAG_S, WAITED_S, LeaderWatch, Waiting
-from .lifetime import Lifetime
-from .overtime import Overtime, OvertimeRules
-from .progress import Download, Progress
-from .retry import Attempts, is_conclusive
-from .session import Session
-from .write_hedging import HedgedWrite, WritePacing
+from .calls.call import Call
+from .calls.first_partition import with_bare_names
+from .calls.retry import Attempts, is_conclusive
+from .calls.session import Session
+from .links.direct import BATCH_BYTES_MAX, DirectConnection, DirectHttp, DirectPool, DirectReads
+from .links.failures import NoResponse, NoRoute, NotSent, RefusedByProxy
+from .links.framed import error_from_frame
+from .links.framed_pool import FramedPool, FramedResponse
+from .links.http import HttpPool, HttpResponse, build_response, parse_destination
+from .links.lifetime import Lifetime
+from .links.progress import Download, Progress
+from .routing import selection
+from .routing.endpoints import Endpoints
+from .routing.leader_watch import LAG_S, WAITED_S, LeaderWatch, Waiting
+from .silence.diagnosis import Arrival, Diagnosis
+from .silence.hedging import HEDGE_S, SCAN_EXTRA_S, HedgedRead, Hedging
+from .silence.overtime import Overtime, OvertimeRules
+from .silence.write_hedging import HedgedWrite, WritePacing
 
 ATTEMPT_S = 10.0
 """Longest wait for a response, besides the time to send the body and a long poll's wait. An

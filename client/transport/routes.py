@@ -13,9 +13,9 @@ from ...common.partitioners import Partitioner, hash_keys, partition_of
 from ..errors import Forbidden, Unavailable
 from ..models.decoding import Decoder
 from ..protocol import wire
-from .call import Call
 from .caller import ClusterCaller
-from .retry import Attempts
+from .calls.call import Call
+from .calls.retry import Attempts
 
 REFRESH_S: Final = 3.0
 """Age at which a route is requested again, when it is next needed."""

@@ -13,16 +13,16 @@ from ..errors import (
     Unavailable,
 )
 from ..protocol.frames import MalformedFrame, PageHead
-from . import selection
-from .endpoints import Endpoints
-from .failures import NoResponse, NotSent
-from .framed import Subscription
-from .framed_pool import FramedPool
-from .leader_watch import LeaderWatch, Waiting
-from .lifetime import Lifetime
-from .session import Session
-from .site_watch import SiteWatch
-from .trust import join_reasons
+from .calls.session import Session
+from .links.failures import NoResponse, NotSent
+from .links.framed import Subscription
+from .links.framed_pool import FramedPool
+from .links.lifetime import Lifetime
+from .links.trust import join_reasons
+from .routing import selection
+from .routing.endpoints import Endpoints
+from .routing.leader_watch import LeaderWatch, Waiting
+from .routing.site_watch import SiteWatch
 
 CONNECT_S = 5.0
 """Longest wait for a framed connection."""

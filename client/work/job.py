@@ -17,9 +17,9 @@ from typing import Any, Self, overload
 from ...common.dead_letters import ERROR_CHARS_MAX
 from ..blocking.guarded_exit import guarded_exit
 from ..errors import ClientUnusable, LeaseLost
-from ..loggers import get_logger
+from ..host.loggers import get_logger
+from ..host.uptime import uptime_s
 from ..record import Record
-from ..uptime import uptime_s
 from .backoff import checked_pause
 from .exchange import Report
 from .nesting import JobStack, current_stack

@@ -18,7 +18,7 @@ from ..api.groups import transaction_call
 from ..partitions import stored_name
 from ..protocol import wire
 from ..record import Record
-from ..transport.call import Call
+from ..transport.calls.call import Call
 
 
 def is_remembered(record: Record) -> bool:

@@ -23,9 +23,9 @@ from math import inf
 from time import monotonic
 from typing import NamedTuple, Protocol
 
-from ..arguments import checked_count
 from ..errors import LeaseLost
-from ..loggers import get_logger
+from ..host.loggers import get_logger
+from ..parameters.arguments import checked_count
 from .backoff import checked_seconds
 from .job import Job
 from .stop_signals import handling_stop_signals

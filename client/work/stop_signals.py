@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Final
 
-from ..platforms import register_at_fork
+from ..host.platforms import register_at_fork
 
 _replaced: Final[dict[int, Callable[[int, FrameType | None], object] | int]] = {}
 """The program's own handlers, by signal."""

@@ -20,8 +20,8 @@ from contextlib import contextmanager
 from math import inf
 from time import monotonic
 
+from ..host.uptime import uptime_s
 from ..record import Record
-from ..uptime import uptime_s
 from .exchange import Report
 from .job import Job
 from .turns import Turns

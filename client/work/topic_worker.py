@@ -24,14 +24,14 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
+from ..aio.concurrency import REQUESTS_MAX, for_each, run_together
 from ..api.jobs import JobCalls
 from ..api.topic import REFRESH_S, Topic
-from ..concurrency import REQUESTS_MAX, for_each, run_together
 from ..errors import CuteError, PartitionRequired, Throttled
-from ..loggers import WarningLimit
+from ..host.loggers import WarningLimit
 from ..models.groups import GroupPosition, TxAppend, TxReceipt
 from ..record_memory import emptied_on_failure
-from ..transport.retry import Backoff
+from ..transport.calls.retry import Backoff
 from .exchange import Exchange, Report
 from .job import Job
 from .worker import POLL_S, Polled, Worker

@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from time import monotonic
 
-from ..uptime import uptime_s
+from ..host.uptime import uptime_s
 from .job import Job
 
 ALONE_S = 30.0

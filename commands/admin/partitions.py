@@ -7,9 +7,9 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...client.arguments import checked_stream
 from ...client.errors import InvalidRequest
 from ...client.internal import indexes_by_stream
+from ...client.parameters.arguments import checked_stream
 from ...client.partitions import first_partition
 from ...common.patterns import Patterns
 from ...replication import levels

@@ -9,9 +9,9 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from ...client.arguments import checked_patterns, checked_stream
 from ...client.errors import Forbidden, UnknownStream
 from ...client.internal import require_latest_state
+from ...client.parameters.arguments import checked_patterns, checked_stream
 from ...client.partitions import OFFSET_REASON, partition_required, stored_name
 from ...client.protocol.wire import PATTERN
 from ...common.patterns import Patterns

@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from ...client.arguments import checked_stream
 from ...client.errors import StreamExists, UnknownStream
 from ...client.internal import require_latest_state
+from ...client.parameters.arguments import checked_stream
 from ...node.removal_estimates import removes_more
 from ...node.stream_settings import (
     STREAM_SETTINGS,

@@ -12,7 +12,7 @@ import click
 
 from ...client.errors import OutcomeUnknown, PartitionRequired
 from ...client.internal import caller_of
-from ...client.transport.urls import mask_passwords
+from ...client.transport.links.urls import mask_passwords
 from ..platforms.console import shell_continues_lines
 from .connect import Hint
 from .output import can_prompt, escape_controls, stderr_columns

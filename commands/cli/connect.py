@@ -180,8 +180,8 @@ def server_urls(server: str | None) -> list[str]:
 
     An address is bare only if it means plain HTTP. Raises click.UsageError for an invalid URL.
     """
-    from ...client.transport.schemes import default_urls
-    from ...client.transport.urls import split_urls
+    from ...client.transport.links.schemes import default_urls
+    from ...client.transport.links.urls import split_urls
     from ..addresses import has_token, with_schemes
 
     text = named_servers(server)

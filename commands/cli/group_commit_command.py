@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...client.arguments import checked_position
 from ...client.errors import (
     CuteError,
     Gap,
@@ -22,6 +21,7 @@ from ...client.errors import (
     UnknownStream,
 )
 from ...client.internal import partial_results, require_latest_state
+from ...client.parameters.arguments import checked_position
 from ...client.partitions import topic_name
 from ...common.moments import END_MS
 from ..admin.calls import Checks, Effort, Outcome, advisory, map_concurrently

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 
 import click
 
-from ...client.transport.urls import mask_passwords
+from ...client.transport.links.urls import mask_passwords
 from ...common.plain_text import NotPlainText, to_plain_text
 from ...common.platforms import descriptor_path
 from ..formats import CHUNK_BYTES, LINE_BYTES_MAX

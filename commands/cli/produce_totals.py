@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field
 import click
 
 from ...client import CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
-from ...client.iterators import mark_retrieved
+from ...client.aio.iterators import mark_retrieved
 from .changes import print_note
 from .output import print_json
 from .produce_resume import ResumePoint

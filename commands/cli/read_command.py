@@ -15,9 +15,9 @@ import msgspec
 from click.core import ParameterSource
 
 from ...client import AsyncClient, Page, Record
+from ...client.aio.concurrency import for_each
 from ...client.api.read_options import next_page_size, pages_of_size
 from ...client.api.reads import PAGE_BYTES
-from ...client.concurrency import for_each
 from ...client.errors import BeyondHighWatermark, Gap, OffsetTrimmed, Refused
 from ...client.internal import set_default_consistency, tail_partition
 from ...client.partitions import first_partition

@@ -19,8 +19,8 @@ import click
 
 from cute_logger.node.log_lines.times import parse_zone
 
-from ...client.arguments import checked_stream
 from ...client.errors import Unavailable
+from ...client.parameters.arguments import checked_stream
 from ...client.sync_client import Client
 from ...common.plain_text import NotPlainText, checked_encoding
 from ..ship.entries import Source

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Record, StreamInfo
 from cute_logger.client.internal import caller_of, default_timeout_s
 from cute_logger.client.partitions import first_partition
-from cute_logger.client.transport.transfer_size import TransferSize
+from cute_logger.client.transport.calls.transfer_size import TransferSize
 
 from .catalog import Catalog, Commit, DataFile, LastRecord, MissingFile
 from .cluster import Cluster

@@ -11,7 +11,7 @@ from typing import Any
 
 from cute_logger.client.api.base import DEFAULT_TIMEOUT_S
 from cute_logger.client.record import Record, known_ms
-from cute_logger.client.transport.transfer_size import TransferSize
+from cute_logger.client.transport.calls.transfer_size import TransferSize
 from cute_logger.common.units import MiB
 from cute_logger.storage.batches.record import Row
 

@@ -22,7 +22,7 @@ from cute_logger.client.internal import blocking_caller_of
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.client.sync_client import Client
-from cute_logger.client.transport.compression import BodyCompression
+from cute_logger.client.transport.calls.compression import BodyCompression
 from cute_logger.common.health.status import MEMORY_LIMIT
 from cute_logger.common.log_lines import LOG_STREAM_CONFIG
 from cute_logger.common.units import KiB

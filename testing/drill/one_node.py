@@ -13,7 +13,7 @@ import xxhash
 
 from ...client import AsyncClient
 from ...client.partitions import first_partition, topic_name
-from ...client.transport.trust import load_ca_context
+from ...client.transport.links.trust import load_ca_context
 from ...common.partitions import FIRST_PARTITION_HEADER
 from .observations import HEADER, ServedRecords, record_digest
 

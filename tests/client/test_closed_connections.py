@@ -12,9 +12,9 @@ import time
 
 import pytest
 
-from cute_logger.client.transport.connecting import connect_protocol
-from cute_logger.client.transport.framed import FramedConnection
-from cute_logger.client.transport.http import HttpConnection
+from cute_logger.client.transport.links.connecting import connect_protocol
+from cute_logger.client.transport.links.framed import FramedConnection
+from cute_logger.client.transport.links.http import HttpConnection
 from cute_logger.common import frames
 
 pytestmark = [

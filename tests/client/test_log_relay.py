@@ -16,7 +16,7 @@ import pytest
 from cute_logger import client
 from cute_logger.client.blocking import log_relay
 from cute_logger.client.blocking.loop_thread import LoopThread
-from cute_logger.client.loggers import get_logger
+from cute_logger.client.host.loggers import get_logger
 from support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.interpreter]

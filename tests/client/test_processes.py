@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 from cute_logger import AsyncClient, Client, ClientUnusable, LogHandler, OutcomeUnknown
-from cute_logger.client.transport.connecting import connect_protocol
-from cute_logger.client.transport.trust import load_ca_context
+from cute_logger.client.transport.links.connecting import connect_protocol
+from cute_logger.client.transport.links.trust import load_ca_context
 from cute_logger.testing.cluster import ProcessCluster
 from support.certificates import HOST, certified, files_of
 from support.extent import sampled

@@ -21,7 +21,7 @@ from cute_logger.client import (
     TxAppend,
     UnknownStream,
 )
-from cute_logger.client.transport.lifetime import Lifetime
+from cute_logger.client.transport.links.lifetime import Lifetime
 from support.scripted_node import Plays, ScriptedNode
 from support.waiting import DEADLINE_S
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cute_logger.client import AsyncClient, TxAppend
-from cute_logger.client.transport.http import HttpPool, NoResponse
+from cute_logger.client.transport.links.http import HttpPool, NoResponse
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.command import cute_here

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from cute_logger.client.transport.trust import current_tls_context, load_ca_context
+from cute_logger.client.transport.links.trust import current_tls_context, load_ca_context
 from cute_logger.commands.certs.authority import load_or_create
 from cute_logger.common.tls.certificates import BadCertificate, Certificates
 from support.certificates import HOST, certified, files_of

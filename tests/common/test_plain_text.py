@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.client.transport.trust import load_ca_context
+from cute_logger.client.transport.links.trust import load_ca_context
 from cute_logger.commands.certs.authority import Authority
 from cute_logger.common.plain_text import PIECE_BYTES, NotPlainText, to_plain_text
 

@@ -9,9 +9,9 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record, TxAppend
 from cute_logger.client.protocol import frames
-from cute_logger.client.transport.call import Call
 from cute_logger.client.transport.caller import ClusterCaller
-from cute_logger.client.transport.framed import FramedConnection, Subscription
+from cute_logger.client.transport.calls.call import Call
+from cute_logger.client.transport.links.framed import FramedConnection, Subscription
 
 BACKLOG_RECORDS = 20_000
 BACKLOG_ROUND_TRIPS_MAX = 12

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 import pytest
 
-from cute_logger.client.platforms import uptime_s as _true_uptime_s
+from cute_logger.client.host.platforms import uptime_s as _true_uptime_s
 
 TESTS: Final = Path(__file__).parents[1]
 TICK_S: Final = 0.01

@@ -15,9 +15,9 @@ from typing import Any, Literal
 import click
 
 from cute_logger.client import AsyncClient, CuteError, LogPage, Record
-from cute_logger.client.arguments import checked_patterns
 from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
 from cute_logger.client.global_order.pages import in_pieces
+from cute_logger.client.parameters.arguments import checked_patterns
 from cute_logger.client.partitions import topic_name
 
 from ..option_types import Position

@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from cute_logger.client.transport.urls import base_url
+from cute_logger.client.transport.links.urls import base_url
 from cute_logger.common.health import catch_up
 from cute_logger.common.health.status import voters_of
 from cute_logger.common.health.verdict import VERDICTS, Assessment

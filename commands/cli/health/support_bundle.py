@@ -25,7 +25,7 @@ from cute_logger.node.config import SETTINGS
 from cute_logger.replication.levels import build_version
 
 from ....client.api.streams import StreamCalls
-from ....client.transport.urls import base_url, without_password
+from ....client.transport.links.urls import base_url, without_password
 from ...health.diagnosis import build_report
 from ...health.survey import Survey, tls_context
 from ..connect import async_command, describing_client, server_option, server_urls

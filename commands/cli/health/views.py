@@ -14,7 +14,7 @@ import click
 from cute_logger.client.api.cluster import ClusterCalls
 from cute_logger.client.errors import CuteError
 from cute_logger.client.models.cluster import ClusterInfo
-from cute_logger.client.transport.urls import without_password
+from cute_logger.client.transport.links.urls import without_password
 
 from ..connect import create_client, responding_client, server_urls
 

@@ -19,7 +19,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.internal import default_timeout_s
 from cute_logger.client.partitions import first_partition, stored_name
-from cute_logger.client.transport.transfer_size import TransferSize
+from cute_logger.client.transport.calls.transfer_size import TransferSize
 
 from ...admin.state_streams import is_compacted
 from ..output import Counter

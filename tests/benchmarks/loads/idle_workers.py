@@ -13,7 +13,7 @@ from benchmarks.loads.partitions import cpu_time, fill
 from benchmarks.tools.systems import CuteSystem, cute_cluster
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient, Job
-from cute_logger.client.concurrency import cancel_tasks
+from cute_logger.client.aio.concurrency import cancel_tasks
 from cute_logger.testing.cluster import ProcessCluster
 
 DELAY_S = 1.0

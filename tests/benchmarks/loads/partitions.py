@@ -12,7 +12,7 @@ from benchmarks.tools.processes import cpu_s_of
 from benchmarks.tools.systems import CuteSystem, cute_cluster
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient, Job
-from cute_logger.client.concurrency import for_each
+from cute_logger.client.aio.concurrency import for_each
 
 
 async def partitions(

@@ -21,10 +21,10 @@ from cute_logger.client import (
     Record,
     TxAppend,
     UnknownStream,
-    loggers,
 )
 from cute_logger.client.api import topic
 from cute_logger.client.consumer import held_lease, topic_consumer, topic_lease, topic_pages
+from cute_logger.client.host import loggers
 from cute_logger.client.tail.pushed_pages import PushedPages
 from cute_logger.client.work import worker
 from support.extent import beyond_sample

@@ -30,7 +30,9 @@ from cute_logger.client import (
     UnknownStream,
 )
 from cute_logger.client.producer import producer_pool
-from cute_logger.client.transport import connections, direct, leader_watch
+from cute_logger.client.transport import connections
+from cute_logger.client.transport.links import direct
+from cute_logger.client.transport.routing import leader_watch
 from support.certificates import HOST, certified, settings_of
 from support.extent import extent
 from support.tcp_proxy import CHUNK_BYTES, Chunks, TcpProxy, read_chunks

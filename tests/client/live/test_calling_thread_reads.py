@@ -28,7 +28,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.blocking.loop_thread import LoopThread
 from cute_logger.client.transport import connections
-from cute_logger.client.transport.direct import DirectPool
+from cute_logger.client.transport.links.direct import DirectPool
 from cute_logger.common.headers import to_mapping
 from support.certificates import certified, settings_of
 from support.extent import extent

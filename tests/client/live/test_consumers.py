@@ -26,7 +26,7 @@ from cute_logger.client import (
     TxAppend,
     UnknownStream,
 )
-from cute_logger.client.concurrency import cancel_tasks
+from cute_logger.client.aio.concurrency import cancel_tasks
 from cute_logger.client.consumer import held_lease, topic_lease
 from cute_logger.replication.engine.engine import TICK_S
 from support.tcp_proxy import TcpProxy

@@ -20,7 +20,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.global_order import calls
 from cute_logger.client.tail import tail
-from cute_logger.client.transport import framed
+from cute_logger.client.transport.links import framed
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from cute_logger.client import AsyncClient, UnknownStream
-from cute_logger.client.transport import selection
+from cute_logger.client.transport.routing import selection
 from cute_logger.node.http import request
 from support.waiting import until
 

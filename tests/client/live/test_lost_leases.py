@@ -10,7 +10,7 @@ from time import monotonic
 import pytest
 
 from cute_logger.client import AsyncClient
-from cute_logger.client.transport.http import HttpPool, NoResponse
+from cute_logger.client.transport.links.http import HttpPool, NoResponse
 from cute_logger.client.work import job as job_module
 from cute_logger.client.work import turns
 from cute_logger.client.work import worker as worker_module

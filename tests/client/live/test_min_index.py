@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from cute_logger import AsyncClient, Client, ClusterUnreachable, SessionLost
-from cute_logger.client.transport.selection import candidates
+from cute_logger.client.transport.routing.selection import candidates
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,7 @@ from cute_logger.client import (
     UnknownStream,
 )
 from cute_logger.client.producer import producer_pool, shared_appends
-from cute_logger.client.transport import sharing
+from cute_logger.client.transport.calls import sharing
 from cute_logger.node.requests.admission import access
 from support.activity import ROOT, with_tokens
 from support.lossy_proxy import LossyProxy
@@ -59,8 +59,12 @@ def http_only(monkeypatch: pytest.MonkeyPatch) -> None:
     async def no_frames(*_: object, **__: object) -> None:
         return None
 
-    monkeypatch.setattr("cute_logger.client.transport.framed_pool.FramedPool.append", no_frames)
-    monkeypatch.setattr("cute_logger.client.transport.endpoints.Endpoints.learn", lambda *_: None)
+    monkeypatch.setattr(
+        "cute_logger.client.transport.links.framed_pool.FramedPool.append", no_frames
+    )
+    monkeypatch.setattr(
+        "cute_logger.client.transport.routing.endpoints.Endpoints.learn", lambda *_: None
+    )
 
 
 async def stored(log: AsyncClient, stream: str = "s") -> list[bytes]:

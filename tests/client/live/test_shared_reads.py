@@ -18,8 +18,8 @@ from cute_logger.client import (
     Record,
     UnknownKey,
 )
-from cute_logger.client.transport import shared_reads, sharing
-from cute_logger.client.transport.http import HttpPool
+from cute_logger.client.transport.calls import shared_reads, sharing
+from cute_logger.client.transport.links.http import HttpPool
 from cute_logger.node.http import shared_reads as node_shared_reads
 from cute_logger.node.requests.admission import access
 from cute_logger.node.requests.admission.time_slices import page_cost_us

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, TxAppend
-from cute_logger.client.transport import connections, write_hedging
+from cute_logger.client.transport import connections
+from cute_logger.client.transport.silence import write_hedging
 from cute_logger.common.frames import PREAMBLE
 from support.tcp_proxy import Chunks, TcpProxy, read_chunks
 from support.waiting import DEADLINE_S

@@ -14,17 +14,13 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client, ClusterUnreachable, OutcomeUnknown, TxAppend
 from cute_logger.client.internal import caller_of
-from cute_logger.client.transport import (
-    connections,
-    diagnosis,
-    leader_watch,
-    overtime,
-    progress,
-    subscriptions,
-)
+from cute_logger.client.transport import connections, subscriptions
 from cute_logger.client.transport.connections import ATTEMPT_S
-from cute_logger.client.transport.framed import FramedConnection
-from cute_logger.client.transport.framed_pool import FramedPool
+from cute_logger.client.transport.links import progress
+from cute_logger.client.transport.links.framed import FramedConnection
+from cute_logger.client.transport.links.framed_pool import FramedPool
+from cute_logger.client.transport.routing import leader_watch
+from cute_logger.client.transport.silence import diagnosis, overtime
 from cute_logger.node.http import encodings
 from cute_logger.node.http.handlers import cluster as cluster_routes
 from support.command import cute

@@ -21,7 +21,7 @@ from cute_logger.client import (
 )
 from cute_logger.client.api import topic
 from cute_logger.client.consumer import consumer, held_lease, topic_lease
-from cute_logger.client.transport.call import Call
+from cute_logger.client.transport.calls.call import Call
 from cute_logger.client.work import reruns, topic_worker, worker
 from cute_logger.replication import levels
 from support.waiting import DEADLINE_S, until

@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from cute_logger.client import AsyncClient, Client, LeaseLost
-from cute_logger.client.transport.http import HttpPool, NoResponse
+from cute_logger.client.transport.links.http import HttpPool, NoResponse
 from cute_logger.client.work import worker as worker_module
 from cute_logger.common.attempts import ATTEMPT_HEADER, Attempt, Ticket
 from support.processes import http

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient
-from cute_logger.client.transport.transfer_size import BYTES_MIN, TransferSize
+from cute_logger.client.transport.calls.transfer_size import BYTES_MIN, TransferSize
 from cute_logger.commands.history import source
 from cute_logger.history import AsyncHistoryClient
 from support.slow_proxy import SlowProxy

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import anyio
 
-from cute_logger.client import cancellation
+from cute_logger.client.aio import cancellation
 
 from ..contents import stamped
 from ..model import Content, each_to

@@ -6,7 +6,7 @@ import gzip
 
 from cute_logger import AsyncClient
 from cute_logger.client.internal import caller_of
-from cute_logger.client.transport.compression import BodyCompression
+from cute_logger.client.transport.calls.compression import BodyCompression
 from support.slow_proxy import SlowProxy
 from support.waiting import DEADLINE_S
 

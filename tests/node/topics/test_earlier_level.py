@@ -8,7 +8,7 @@ import json
 import pytest
 
 from cute_logger import Record, TxAppend, TxCommit
-from cute_logger.client.generated_keys import GeneratedKey
+from cute_logger.client.api.generated_keys import GeneratedKey
 from cute_logger.node.http.own_writes import OwnWrites
 from cute_logger.replication import levels
 from cute_logger.replication.state.commands import RaiseLevel

@@ -8,7 +8,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from cute_logger import AsyncClient, Client
-from cute_logger.client.transport.http import HttpPool, NoResponse
+from cute_logger.client.transport.links.http import HttpPool, NoResponse
 from cute_logger.testing.sim.system.kernel import kernel
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterable
 from typing import TYPE_CHECKING
 
 from cute_logger import AsyncClient, Record
-from cute_logger.client.transport.framed import Subscription
+from cute_logger.client.transport.links.framed import Subscription
 from cute_logger.client.transport.subscriptions import Subscriptions
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from cute_logger import AsyncClient, CuteError, LeaseLost
 from cute_logger.client.api.topic import WATCHED_MAX
 from cute_logger.client.consumer.held_lease import POLL_S, STOPPING_S
 from cute_logger.client.transport.connections import Connections
-from cute_logger.client.transport.framed import FramedConnection
+from cute_logger.client.transport.links.framed import FramedConnection
 from cute_logger.testing.sim.system.kernel import kernel
 
 sys.path.append(str(Path(__file__).parents[2]))  # a simulation has an interpreter of its own

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from cute_logger import AsyncClient, LeaseLost
-from cute_logger.client.transport.framed import FramedConnection
-from cute_logger.client.transport.http import HttpConnection
+from cute_logger.client.transport.links.framed import FramedConnection
+from cute_logger.client.transport.links.http import HttpConnection
 from cute_logger.testing.sim.system import tcp
 from cute_logger.testing.sim.system.kernel import kernel
 

@@ -11,7 +11,7 @@ import xxhash
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.partitions import first_partition
-from cute_logger.client.transport.http import HttpPool, NoResponse
+from cute_logger.client.transport.links.http import HttpPool, NoResponse
 from cute_logger.commands.cli.transfer.targets import BATCH_RECORDS
 from support.command import cute_here
 

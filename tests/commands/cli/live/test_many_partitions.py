@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from cute_logger.client import AsyncClient, Record, TxAppend
-from cute_logger.client.concurrency import cancel_tasks
+from cute_logger.client.aio.concurrency import cancel_tasks
 from cute_logger.client.read_budget import ReadBudget
 from cute_logger.client.record_memory import memory_of
 from cute_logger.commands.cli import read_command

@@ -1,0 +1,1 @@
+"""Tasks and iterators of asyncio that survive errors and cancellation."""

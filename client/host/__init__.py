@@ -1,0 +1,1 @@
+"""The process in which the client runs: its platform, threads, forks, imports and loggers."""

@@ -1,0 +1,1 @@
+"""The parameters of the client's methods: their signatures, validation and conversion."""

@@ -1,0 +1,1 @@
+"""One API call, apart from its connection: its description, retries and session."""

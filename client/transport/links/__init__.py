@@ -1,0 +1,1 @@
+"""Connections to one node, by HTTP or frames, with or without TLS."""

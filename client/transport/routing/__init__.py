@@ -1,0 +1,1 @@
+"""The client's knowledge of the nodes, and its choice among them."""

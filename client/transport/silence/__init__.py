@@ -1,0 +1,1 @@
+"""Attempts that get no response: copies, more time, and the likely cause."""

@@ -1,0 +1,1 @@
+"""Record values as JSON, and as models of pydantic."""
