@@ -29,7 +29,7 @@ from math import inf
 from typing import Any, Final
 
 from ..commands.cli.main import main
-from ..commands.cli.node_command import quick_imports
+from ..commands.cli.node.start import quick_imports
 from .local_node import CLEARING, DELAY_S_MAX
 from .request_fault import RequestFault
 

@@ -15,11 +15,11 @@ from typing import Final, TextIO
 import click
 
 from cute_logger.commands.addresses import usable_urls
-from cute_logger.commands.cli.connect import server_urls
+from cute_logger.commands.cli.shared.connect import server_urls
 
 from ...client.transport.links.urls import mask_passwords
-from ...commands.cli.connect import ca_option, connected_client, json_option, token_option
-from ...commands.cli.output import print_json
+from ...commands.cli.shared.connect import ca_option, connected_client, json_option, token_option
+from ...commands.cli.shared.output import print_json
 from ...common.units import duration_text, parse_period_ms
 from ...node.setting_values import Number
 from ..cluster import CuteCluster

@@ -9,7 +9,7 @@ from typing import Final
 
 import xxhash
 
-from ...commands.cli.output import print_json
+from ...commands.cli.shared.output import print_json
 from .campaign import play_seeds, rerun_to_confirm
 from .plan import Outcome, Plan, Verdict
 from .progress import Progress

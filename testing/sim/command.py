@@ -18,7 +18,7 @@ from importlib.util import find_spec
 
 import click
 
-from ...commands.cli.output import print_json, print_table
+from ...commands.cli.shared.output import print_json, print_table
 from ...common.units import duration_text, parse_period_ms
 from ...node.setting_values import Number
 from .app_seeds import report, run_seeds

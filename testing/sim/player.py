@@ -56,7 +56,7 @@ def _prepare(plan: Plan) -> None:
     from . import calls
 
     calls.install()
-    from ...commands.cli.node_command import quick_imports
+    from ...commands.cli.node.start import quick_imports
 
     with quick_imports():
         from . import nodes, play  # noqa: F401

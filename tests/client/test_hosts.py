@@ -44,7 +44,9 @@ def run(node: ScriptedNode, program: str, *, status: int = 0, before: str = "") 
 
 # --- forks without Python's hooks
 
-WITHOUT_CLEARED_BYTE = "from cute_logger.client import platforms; platforms._MADV_WIPEONFORK = -1"
+WITHOUT_CLEARED_BYTE = (
+    "from cute_logger.client.host import platforms; platforms._MADV_WIPEONFORK = -1"
+)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")

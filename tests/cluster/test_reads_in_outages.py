@@ -10,7 +10,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, NoLeader
 from cute_logger.client.transport.caller import ClusterCaller
-from cute_logger.commands.cli import connect
+from cute_logger.commands.cli.shared import connect
 from cute_logger.testing import CuteCluster
 from support import command
 from support.command import Finished

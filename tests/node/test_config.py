@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cute_logger.commands.cli.node_command import node
+from cute_logger.commands.cli.node.start import node
 from cute_logger.node.config import SETTINGS, ConfigError, NodeConfig
 from cute_logger.node.config_sources import load_config, non_default_settings
 from cute_logger.node.replica_settings import replica_config

@@ -21,7 +21,7 @@ from support.ports import free_ports
 pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
 
 DEADLINE_S = 60.0
-COMMAND = "from cute_logger.commands.cli.node_command import node; node()"
+COMMAND = "from cute_logger.commands.cli.node.start import node; node()"
 
 
 @pytest.fixture

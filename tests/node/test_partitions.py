@@ -70,7 +70,7 @@ async def test_deletion_prompt_covers_all_partitions(
     clicks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
-    monkeypatch.setattr("cute_logger.commands.cli.streams_command.can_prompt", lambda: True)
+    monkeypatch.setattr("cute_logger.commands.cli.stream.command.can_prompt", lambda: True)
     asked = await cute_here("stream", "rm", "clicks", "--server", clicks.config.http_url)
     assert "Permanently delete clicks with 3 partitions and 6 records?" in asked.stderr
     assert (await clicks.read("clicks@0"))["high_watermark"] == 2

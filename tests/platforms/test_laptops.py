@@ -178,7 +178,7 @@ def test_ca_file_may_be_in_utf_16(system) -> None:
     System(MACOS).cute("certs init . --node n1=127.0.0.1")
     Path("ca.pem").write_text(Path("ca.pem").read_text(), encoding="utf-16")
     program = """
-from cute_logger.client.transport.trust import load_ca_context
+from cute_logger.client.transport.links.trust import load_ca_context
 print(len(load_ca_context("ca.pem").get_ca_certs()))
 """
     assert system.python(program) == "1\n"

@@ -15,7 +15,7 @@ from cute_logger.storage.errors import FolderLocked, StorageError
 
 from ...backup.catalog import Backup, time_text
 from ...backup.point_in_time import RestorePoint
-from ..option_types import ParamType
+from ..shared.option_types import ParamType
 
 url_argument = click.argument("url", metavar="URL")
 

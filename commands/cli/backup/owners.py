@@ -10,7 +10,7 @@ import click
 from ...backup import owners
 from ...backup.location import BackupLocation
 from ...backup.owners import InvalidChoice, SeveralOwners, select_owner
-from ..output import can_prompt
+from ..shared.output import can_prompt
 
 if TYPE_CHECKING:
     from cute_logger.client import AsyncClient

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from ..connect import is_pattern
+from ..shared.connect import is_pattern
 
 
 def checked_streams(_ctx: click.Context, _param: click.Parameter, text: str | None) -> str | None:

@@ -9,9 +9,9 @@ import click
 from cute_logger.node.addresses import is_address, parse_names
 from cute_logger.node.setting_values import parse_node_id
 
-from ..connect import json_option
-from ..option_types import LocalPath, days_type
-from ..output import print_json
+from ..shared.connect import json_option
+from ..shared.option_types import LocalPath, days_type
+from ..shared.output import print_json
 
 
 @click.group(epilog="Example: cute certs init certs --node n1=10.0.0.1 --node n2=10.0.0.2")

@@ -28,9 +28,9 @@ from ....client.api.streams import StreamCalls
 from ....client.transport.links.urls import base_url, without_password
 from ...health.diagnosis import build_report
 from ...health.survey import Survey, tls_context
-from ..connect import async_command, describing_client, server_option, server_urls
-from ..option_types import LocalPath
-from .doctor_command import survey_of
+from ..shared.connect import async_command, describing_client, server_option, server_urls
+from ..shared.option_types import LocalPath
+from .doctor import survey_of
 
 LOG_BYTES_MAX: Final = 16 << 20
 """Bytes taken from the end of each log."""

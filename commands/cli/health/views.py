@@ -16,7 +16,7 @@ from cute_logger.client.errors import CuteError
 from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport.links.urls import without_password
 
-from ..connect import create_client, responding_client, server_urls
+from ..shared.connect import create_client, responding_client, server_urls
 
 RESPONSE_S: Final = 3.0
 """Timeout for a node's status in the check before a membership or leadership change; long enough

@@ -17,7 +17,7 @@ from cute_logger.common.written_dates import DateOrder
 from cute_logger.node.json_fields import field_ms, field_text, raw_fields
 
 from ...formats.date_column import ORDER_TEXTS, DateColumn
-from ..option_types import has_zone
+from ..shared.option_types import has_zone
 
 _SAVED_ROW: Final = struct.Struct("<qI")
 """A row's timestamp and the length of its key, which follows."""

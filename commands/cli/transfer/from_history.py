@@ -19,7 +19,7 @@ from ...backup.location import parse_location
 from ...history.catalog import COMMITS, HistoryError, MissingFile, catalogs_in
 from ...platforms.paths import with_slashes
 from ..backup.options import report_errors
-from ..history_command import require_extra
+from ..history import require_extra
 from .importing import ImportRun
 
 if TYPE_CHECKING:

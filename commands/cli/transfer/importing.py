@@ -30,8 +30,8 @@ from ...admin.state_streams import is_compacted
 from ...copying import HELD_BYTES_MAX, BufferedKeys, ConcurrentAppends
 from ...formats.columns import FIELDS
 from ...formats.kcat import parse_kcat_line
-from ..changes import print_note
-from ..output import Counter
+from ..shared.changes import print_note
+from ..shared.output import Counter
 from .key_hashes import InputHashCheck
 from .key_order import KeyOrderCheck, KeysOutOfOrder
 from .skipped_keys import SkippedKeys

@@ -13,7 +13,7 @@ import click
 from cute_logger.common.partitioners import DEFAULT_PARTITIONER, HASHES, Partitioner
 from cute_logger.replication.model.partitions import PARTITIONS_MAX
 
-from ..changes import advised_command
+from ..shared.changes import advised_command
 
 CERTAIN_ODDS: Final = 1_000_000
 """Odds against chance from which keys show a hash before the input ends."""

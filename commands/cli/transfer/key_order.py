@@ -15,7 +15,7 @@ from cute_logger.client import Record
 from cute_logger.common.units import quote_short
 from cute_logger.replication.model.partitions import COPY_RECIPE
 
-from ..changes import print_note
+from ..shared.changes import print_note
 
 KEYS_MAX: Final = 100_000
 """Maximum number of keys whose last record is remembered."""

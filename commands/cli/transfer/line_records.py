@@ -17,9 +17,9 @@ from cute_logger.node.log_lines.unicode import as_utf_8
 
 from ...formats.csv_layout import columns_in
 from ...formats.detection import is_exported_record, is_multiline_json
-from ..lines import suggested_command
-from ..output import escape_controls
+from ..shared.output import escape_controls
 from .fields import FieldExtractor
+from .lines import suggested_command
 
 _KEY_SAMPLE_LINES: Final = 20
 _ESCAPE: Final = re.compile(r"\\(?:[tnr0]|x[0-9a-fA-F]{2})")

@@ -22,7 +22,7 @@ from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.client.transport.calls.transfer_size import TransferSize
 
 from ...admin.state_streams import is_compacted
-from ..output import Counter
+from ..shared.output import Counter
 from .skipped_keys import SkippedKeys
 
 BATCH_RECORDS = 1000

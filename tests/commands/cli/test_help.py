@@ -85,9 +85,9 @@ def test_help_lists_every_command_without_loading_aiohttp_or_rich() -> None:
 def test_node_imports_only_the_modules_it_needs() -> None:
     """Three nodes that start together compete for CPU time during their imports."""
     script = (
-        "import gc, os, sys; from cute_logger.commands.cli import node_command\n"
+        "import gc, os, sys; from cute_logger.commands.cli.node import start\n"
         "before = dict(os.environ)\n"
-        "with node_command.quick_imports(): import cute_logger.node.node\n"
+        "with start.quick_imports(): import cute_logger.node.node\n"
         "spared = {'rich', 'prometheus_client', 'tomllib', 'cute_logger.client'}\n"
         "spared.add('cryptography.hazmat')\n"
         "print(sorted(spared & set(sys.modules)), os.environ == before, gc.isenabled())"
@@ -104,7 +104,7 @@ def test_node_imports_only_the_modules_it_needs() -> None:
 
 def test_up_imports_no_heavy_libraries() -> None:
     script = (
-        "import sys, cute_logger.commands.cli.up_command;"
+        "import sys, cute_logger.commands.cli.node.up;"
         "print(sorted({'aiohttp', 'rich', 'msgpack', 'msgspec'} & set(sys.modules)))"
     )
     done = subprocess.run(
@@ -114,7 +114,7 @@ def test_up_imports_no_heavy_libraries() -> None:
 
 
 def test_stream_commands_import_no_calls_that_read_records() -> None:
-    script = "import sys, cute_logger.commands.cli.streams_command; print(*sys.modules)"
+    script = "import sys, cute_logger.commands.cli.stream.command; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60).split()
     assert "cute_logger.client.api.streams" in modules
     assert "cute_logger.client.api.reads" not in modules

@@ -10,7 +10,7 @@ import pytest
 
 from cute_logger.client.models.groups import GroupInfo, groups_from
 from cute_logger.client.protocol import wire
-from cute_logger.commands.cli import output
+from cute_logger.commands.cli.shared import output
 
 
 @pytest.mark.parametrize("count", range(3))

@@ -8,7 +8,7 @@ import click
 import pytest
 
 from cute_logger.commands.cli.main import GROUPS_OF_VERBS, cute
-from cute_logger.commands.cli.produce_command import argument_text
+from cute_logger.commands.cli.transfer.produce import argument_text
 from support.command import cute as cute_command
 from support.command import cute_here
 from support.scripted_node import Plays, ScriptedNode

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import click
 import pytest
 
-from cute_logger.commands.cli.option_types import (
+from cute_logger.commands.cli.shared.option_types import (
     Position,
     PositionType,
     days_type,

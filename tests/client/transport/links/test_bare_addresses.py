@@ -12,7 +12,7 @@ import pytest
 
 from cute_logger import AsyncClient, Client, ClusterUnreachable, LogHandler
 from cute_logger.commands.addresses import nodes_first
-from cute_logger.commands.cli import connect
+from cute_logger.commands.cli.shared import connect
 from cute_logger.commands.health import survey
 from support.certificates import certified
 from support.command import cute_here

@@ -11,7 +11,7 @@ from confluent_kafka import Consumer
 
 from cute_logger.client import AsyncClient, LeaseLost
 from cute_logger.commands.admin.trims import OnState, plan_trim_to_time
-from cute_logger.commands.cli.stream_views import print_stream
+from cute_logger.commands.cli.stream.views import print_stream
 from cute_logger.common.moments import END_MS
 from support.command import cute_here
 from support.processes import http

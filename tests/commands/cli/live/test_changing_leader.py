@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cute_logger.commands.cli.failback import _fetch_leader_status
+from cute_logger.commands.cli.cluster.failback import _fetch_leader_status
 from cute_logger.replication.api.members import Members
 from cute_logger.replication.engine.health.handover import SLOW_DISK, Fault, Handover
 from cute_logger.replication.engine.health.latencies import Latencies

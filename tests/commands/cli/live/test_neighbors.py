@@ -11,8 +11,8 @@ import pytest
 from cute_logger.client import AsyncClient, Page, Record
 from cute_logger.client.api.read_options import ReadOptions
 from cute_logger.client.errors import Gap
-from cute_logger.commands.cli import neighbors
-from cute_logger.commands.cli.neighbors import NeighborReader, Source
+from cute_logger.commands.cli.reading import neighbors
+from cute_logger.commands.cli.reading.neighbors import NeighborReader, Source
 from support.command import cute_here
 from support.seeds import seeds
 

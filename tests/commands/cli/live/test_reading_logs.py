@@ -17,8 +17,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, Gap, Record, UnknownStream
 from cute_logger.client.errors import ClusterUnreachable
-from cute_logger.commands.cli.line_format import as_lines
-from cute_logger.commands.cli.read_command import Range, _tail_pages
+from cute_logger.commands.cli.reading.line_format import as_lines
+from cute_logger.commands.cli.reading.read import Range, _tail_pages
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import CUTE
 from support.command import Finished, cute, cute_here, start_cute

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from cute_logger.commands.admin import calls
-from cute_logger.commands.cli import group_rm_command, streams_command
+from cute_logger.commands.cli.group import rm as group_rm_command
+from cute_logger.commands.cli.stream import command as streams_command
 from support.command import Finished, cute_here
 
 pytestmark = pytest.mark.slow

@@ -137,7 +137,7 @@ async def test_name_that_resembles_a_secret_stays_usable(cluster, log) -> None:
 
 @with_tokens
 async def test_commands_fail_with_the_name_of_the_secret(cluster, log, monkeypatch) -> None:
-    monkeypatch.setattr("cute_logger.commands.cli.token_command.FIRST_CONTACT_S", 60)
+    monkeypatch.setattr("cute_logger.commands.cli.token.FIRST_CONTACT_S", 60)
     secret = await log.create_token("deploy", "admin")
     follower = cluster[1]
     await follower.call("GET", "/v1/streams", status=200, headers=bearer(secret))  # it catches up

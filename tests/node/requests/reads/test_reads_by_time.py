@@ -13,7 +13,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client, InvalidRequest, OffsetTrimmed, Record
 from cute_logger.client.api import reads
-from cute_logger.commands.cli import read_command
+from cute_logger.commands.cli.reading import read as read_command
 from cute_logger.node.requests.reads import pages
 from support.command import cute_here, start_cute
 

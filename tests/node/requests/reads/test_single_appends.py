@@ -12,7 +12,7 @@ from kafka.record.memory_records import MemoryRecords
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.protocol.wire import json_shape
-from cute_logger.commands.cli.read_command import FORMATS
+from cute_logger.commands.cli.reading.read import FORMATS
 from cute_logger.replication.api import batch_reads
 from cute_logger.storage.batches import codec
 from cute_logger.storage.segments.store import parse_all

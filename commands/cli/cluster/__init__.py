@@ -1,0 +1,1 @@
+"""`cute cluster` and `cute clients`."""

@@ -1,0 +1,1 @@
+"""The commands that print records: `read`, `tail`, `get`, `search` and `count`."""

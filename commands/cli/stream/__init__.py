@@ -1,0 +1,1 @@
+"""`cute stream` and `cute index`."""

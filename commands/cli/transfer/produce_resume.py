@@ -1,0 +1,158 @@
+"""The point at which a run of `cute produce` has stopped, and how `--resume` continues there."""
+
+from __future__ import annotations
+
+import zlib
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from typing import TYPE_CHECKING, Annotated
+
+import click
+import msgspec
+
+from ....client.errors import IdempotencyConflict
+from ....client.internal import resend_batch
+from ....client.producer.producer_pool import PRODUCER_LOST
+from ....client.producer.stored_prefix import UnsettledBatches
+from ....common.units import count_text
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from ....client import AsyncClient
+    from ...admin.keys import Records
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class PartitionPoint(msgspec.Struct, array_like=True, frozen=True):
+    """The progress of the input's records that belong to one partition."""
+
+    count: _Count = 0
+    """Number of leading records that are stored."""
+    unsettled: UnsettledBatches | None = None
+    """The batches after those, which may be stored."""
+
+
+class ResumePoint(msgspec.Struct, array_like=True, frozen=True):
+    """The records of an input that are stored."""
+
+    count: _Count = 0
+    """Number of leading records that are stored."""
+    partitions: tuple[PartitionPoint, ...] = ()
+    """The progress of the later records, with an item for each partition that the stream had.
+    Empty if none of them is stored.
+    """
+
+    @property
+    def stored_count(self) -> int:
+        return self.count + sum(each.count for each in self.partitions)
+
+    @property
+    def unsettled_count(self) -> int:
+        return sum(sum(each.unsettled.counts) for each in self.partitions if each.unsettled)
+
+    @property
+    def text(self) -> str:
+        """The argument of `--resume`: a number, if that says everything."""
+        if not self.partitions:
+            return str(self.count)
+        packed = zlib.compress(msgspec.msgpack.encode(self))  # its checksum reveals a bad copy
+        return urlsafe_b64encode(packed).decode().rstrip("=")
+
+    def advice(self, unit: str) -> str:
+        """Return what is stored and how to go on. `unit` is the input's word for a record."""
+        which = "each partition's share" if len(self.partitions) > 1 else "the input"
+        others = "no others"
+        if self.unsettled_count:
+            others = f"perhaps some of the next {self.unsettled_count}"
+        return (
+            f"stored {count_text(self.stored_count, unit)} from the start of {which}, and {others}."
+            " To store the rest without duplicates, run the same command on the same input with"
+            f" --resume {self.text}"
+        )
+
+    def without_unsettled(self) -> ResumePoint:
+        """Return the point from which the records with an unknown outcome count as missing."""
+        return ResumePoint(self.count, tuple(PartitionPoint(one.count) for one in self.partitions))
+
+
+def parse_resume_point(text: str) -> ResumePoint:
+    """Return the point whose `text` this is. Raises ValueError."""
+    if text.isascii() and text.isdigit():
+        return ResumePoint(int(text))
+    try:
+        packed = zlib.decompress(urlsafe_b64decode(f"{text}=="))
+        return msgspec.msgpack.decode(packed, type=ResumePoint)
+    except (ValueError, zlib.error) as error:
+        raise ValueError(
+            f"expected a number, or the point that `cute produce` has printed, got {text!r}"
+        ) from error
+
+
+class ResumedPartition:
+    """A partition's share of an input, of which an earlier run has sent the beginning."""
+
+    def __init__(self, name: str, point: PartitionPoint) -> None:
+        self.point = point
+        """The stored records, including the batches that this run has settled."""
+        self._name = name
+        self._skip_count = point.count
+        self._held: Records = []
+        """The beginning of the first unsettled batch."""
+
+    @property
+    def is_caught_up(self) -> bool:
+        """True once all records that the earlier run has sent are accounted for."""
+        return not self._skip_count and self.point.unsettled is None
+
+    async def catch_up(
+        self,
+        client: AsyncClient,
+        records: Records,
+        compression: str | None,
+        on_stored: Callable[[str, range], None],
+    ) -> Records:
+        """Skip the stored records and resend the unsettled ones; return those never sent.
+
+        `on_stored` gets the partition and the offsets of each batch that is settled.
+        """
+        skipped = min(self._skip_count, len(records))
+        self._skip_count -= skipped
+        self._held += records[skipped:]
+        while (unsettled := self.point.unsettled) is not None:
+            count = unsettled.counts[0]
+            if len(self._held) < count:
+                return []
+            try:
+                receipt = await resend_batch(
+                    client, self._name, self._held[:count], unsettled, compression
+                )
+            except IdempotencyConflict as conflict:
+                raise WrongResumePoint(
+                    f"--resume: the earlier run has sent other records to {self._name}. Use that"
+                    " run's input and options"
+                ) from conflict
+            except PRODUCER_LOST as refusal:
+                raise RunForgotten(str(refusal)) from refusal
+            on_stored(self._name, range(receipt.first_offset, receipt.last_offset + 1))
+            self.point = PartitionPoint(self.point.count + count, unsettled.without_first())
+            del self._held[:count]
+        unsent, self._held = self._held, []
+        return unsent
+
+
+class WrongResumePoint(click.ClickException):
+    """The argument of `--resume` does not fit the input or the stream."""
+
+
+class RunForgotten(Exception):
+    """The cluster no longer knows the producer of an earlier run's unsettled batches."""
+
+    def error_at(self, point: ResumePoint) -> click.ClickException:
+        """Return the error of a run that has stopped at `point`."""
+        return click.ClickException(
+            "--resume: the cluster can no longer tell whether it has stored the"
+            f" {count_text(point.unsettled_count, 'record')} with an unknown outcome ({self}). To"
+            " send them with the rest, even if that repeats some, use --resume"
+            f" {point.without_unsettled().text}"
+        )

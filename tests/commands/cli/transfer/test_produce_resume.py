@@ -1,0 +1,211 @@
+"""`cute produce --resume`: a run that stops says what is stored, and the next adds the rest."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import signal
+from collections import defaultdict
+
+import pytest
+
+from cute_logger.client import AsyncClient, OutcomeUnknown
+from cute_logger.commands.cli.transfer.produce_resume import (
+    PartitionPoint,
+    ResumePoint,
+    parse_resume_point,
+)
+from support.command import cute, start_cute
+from support.scripted_node import Plays, ScriptedNode
+from support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+ROWS = [(f"c{number % 11}", str(number)) for number in range(400)]
+KEYED = "produce orders --rows --key-field customer --batch 10"
+LINES = b"".join(b"%d\n" % number for number in range(40))
+
+
+def csv_of(rows: list[tuple[str, str]]) -> bytes:
+    return "".join(f"{key},{item}\n" for key, item in [("customer", "item"), *rows]).encode()
+
+
+def point_in(stderr: str) -> str:
+    (point,) = re.findall(r"--resume (\S+)$", stderr, re.M)
+    return point
+
+
+def by_key(rows) -> dict[str, list[str]]:
+    items = defaultdict(list)
+    for key, item in rows:
+        items[key].append(item)
+    return items
+
+
+async def stored_rows(client: AsyncClient) -> list[tuple[str, str]]:
+    return [(one.key.decode(), one.json()["item"]) for one in await client.read("orders")]
+
+
+async def stored_lines(client: AsyncClient) -> list[bytes]:
+    return [one.value for one in await client.read("orders")]
+
+
+@pytest.fixture
+def lose_answer(monkeypatch: pytest.MonkeyPatch):
+    """A function that gives a batch an unknown outcome, before or after the node has stored it."""
+    append = AsyncClient._append
+
+    def arrange(number: int, *, is_stored: bool) -> None:
+        calls = iter(range(10**6))
+
+        async def failing(self, *arguments):
+            if next(calls) != number:
+                return await append(self, *arguments)
+            if is_stored:
+                await append(self, *arguments)
+            raise OutcomeUnknown("the answer was lost")
+
+        monkeypatch.setattr(AsyncClient, "_append", failing)
+
+    return arrange
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+async def test_signal_leaves_a_prefix_of_a_topic(client, shell, url, number) -> None:
+    await client.create_stream("orders", partitions=3)
+    lines = [b'%b:{"item": "%b"}\n' % (key.encode(), item.encode()) for key, item in ROWS]
+    process = await start_cute("produce", "orders", "--key-sep=:", "--server", url)
+    process.stdin.write(b"".join(lines[:150]) + b"c1:a part of a li")
+
+    async def is_stored() -> bool:
+        return len(await stored_rows(client)) == 150
+
+    await until(is_stored)
+    process.send_signal(number)
+    assert await process.wait() == 128 + number
+    stdout, stderr = await process.communicate()
+    assert stdout.startswith(b"count=150 ")
+    assert b"stored 150 records from the start of the input, and no others" in stderr
+    line = f"produce orders --key-sep=: --resume {point_in(stderr.decode())}"
+    done = await shell(line, b"".join(lines))
+    assert (done.code, done.stderr) == (0, "")
+    assert by_key(await stored_rows(client)) == by_key(ROWS)
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
+async def test_nothing_follows_a_refused_row_until_it_is_corrected(client, shell, partitions):
+    await client.create_stream("orders", {"max.message.bytes": 200}, partitions=partitions)
+    wrong = [*ROWS[:205], (ROWS[205][0], "x" * 300), *ROWS[206:]]
+    failed = await shell(f"{KEYED} --json", csv_of(wrong))
+    assert failed.code == 1
+    assert f"stored {len(await stored_rows(client))} rows from the start" in failed.stderr
+    point = point_in(failed.stderr)
+    assert json.loads(failed.stdout)["resume"] == point
+    assert (point == "200") == (partitions == 1)
+    again = await shell(f"{KEYED} --resume {point}", csv_of(wrong))
+    assert again.code == 1
+    assert (await shell(f"{KEYED} --resume {point_in(again.stderr)}", csv_of(ROWS))).code == 0
+    assert by_key(await stored_rows(client)) == by_key(ROWS)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("options", ["", "--compression zstd"])
+async def test_unknown_outcomes_are_settled(client, shell, lose_answer, is_stored, options):
+    await client.create_stream("orders", partitions=3)
+    line = f"{KEYED} {options}"
+    for number in (0, 0, 1, 7):  # the second and third may hit a batch that is sent again
+        lose_answer(number, is_stored=is_stored)
+        failed = await shell(line, csv_of(ROWS * 3))
+        if failed.code == 0:
+            break
+        assert failed.code == 3
+        line = f"{KEYED} {options} --resume {point_in(failed.stderr)}"
+    else:
+        lose_answer(-1, is_stored=False)
+        assert (await shell(line, csv_of(ROWS * 3))).code == 0
+    assert "--resume" in line
+    assert by_key(await stored_rows(client)) == by_key(ROWS * 3)
+
+
+async def test_resumed_run_follows_added_partitions(client, shell, lose_answer, monkeypatch):
+    monkeypatch.setattr("cute_logger.commands.cli.transfer.lines.CHUNK_BYTES", 500)
+    await client.create_stream("orders", partitions=2)
+    lose_answer(0, is_stored=True)
+    monkeypatch.setattr("cute_logger.commands.cli.transfer.produce_batches._UNFLUSHED_BYTES_MAX", 0)
+    failed = await shell(KEYED, csv_of(ROWS))
+    assert (await shell("stream alter orders --partitions 5 --yes")).code == 0
+    done = await shell(f"{KEYED} --json --resume {point_in(failed.stderr)}", csv_of(ROWS))
+    assert {"orders@2", "orders@3", "orders@4"} & json.loads(done.stdout)["partitions"].keys()
+    assert by_key(await stored_rows(client)) == by_key(ROWS)
+
+
+async def test_invalid_line_stops_at_a_point(client, shell, monkeypatch) -> None:
+    monkeypatch.setattr("cute_logger.commands.cli.transfer.lines.CHUNK_BYTES", 100)
+    await client.create_stream("orders")
+    lines = [b'{"id": %d}' % number for number in range(50)]
+    failed = await shell("produce orders --key-field id", b"\n\n".join([*lines[:40], b"{"]))
+    point = point_in(failed.stderr)
+    assert (failed.code, int(point)) == (1, len(await stored_lines(client)))
+    await shell(f"produce orders --key-field id --resume {point}", b"\n\n".join(lines))
+    assert await stored_lines(client) == lines
+
+
+async def test_other_input_is_refused(client, shell, lose_answer) -> None:
+    await client.create_stream("orders")
+    lose_answer(0, is_stored=True)
+    line = f"produce orders --resume {point_in((await shell('produce orders', LINES)).stderr)}"
+    other, short = await shell(line, LINES.replace(b"7", b"x")), await shell(line, LINES[:10])
+    assert (other.code, "has sent other records to orders" in other.stderr) == (1, True)
+    assert (short.code, "the input ends after 5 records" in short.stderr) == (1, True)
+    assert (await shell("produce orders --resume 41", LINES)).code == 1
+    assert (await shell(line, LINES)).code == 0
+    assert await stored_lines(client) == LINES.split()
+
+
+async def test_point_of_a_topic_needs_its_partitions(client, shell) -> None:
+    await client.create_stream("orders")
+    point = ResumePoint(0, (PartitionPoint(1), PartitionPoint(2)))
+    done = await shell(f"produce orders --resume {point.text}", LINES)
+    assert (done.code, "has written to 2 partitions" in done.stderr) == (1, True)
+    assert await stored_lines(client) == []
+
+
+async def test_forgotten_run_is_sent_again_only_on_request(node: ScriptedNode) -> None:
+    words = "produce", "s", "--server", node.url
+    expired = Plays.refuse(409, "producer_expired")
+    node.plays = [Plays.hang_up(carry_out=False), expired, expired]
+    failed = await cute(*words, stdin=b"a\nb\n")
+    refused = await cute(*words, "--resume", point_in(failed.stderr), stdin=b"a\nb\n")
+    assert (refused.code, node.values) == (1, [])
+    assert "can no longer tell whether it has stored the 2 records" in refused.stderr
+    assert (await cute(*words, "--resume", point_in(refused.stderr), stdin=b"a\nb\n")).code == 0
+    assert node.values == [b"a", b"b"]
+
+
+async def test_sigterm_does_not_wait_out_an_outage(node: ScriptedNode) -> None:
+    words = "produce", "s", "--server", node.url
+    back = asyncio.Event()
+    node.plays = [Plays.after(back)] * 100
+    process = await start_cute(*words)
+    process.stdin.write(b"a\n")
+    await node.wait_for_appends(1)
+    process.terminate()
+    assert await process.wait() == 3
+    stderr = (await process.communicate())[1].decode()
+    assert "stored 0 records from the start of the input, and perhaps" in stderr
+    back.set()
+    assert (await cute(*words, "--resume", point_in(stderr), stdin=b"a\nb\n")).code == 0
+    assert node.values == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("text", ["", "-1", "²", "row 7", "eJybxDABAAHKASM", "eJw"])
+def test_invalid_point_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="expected a number"):
+        parse_resume_point(text)
+
+
+@pytest.mark.parametrize("option", ["--key k --tombstone", "--idempotency-key k", "--if-offset 0"])
+async def test_single_appends_cannot_be_resumed(shell, option: str) -> None:
+    done = await shell(f"produce orders --resume 1 {option}")
+    assert (done.code, "--resume cannot be used" in done.stderr) == (2, True)
