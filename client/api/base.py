@@ -29,11 +29,11 @@ from ..transport.caller import ClusterCaller
 from ..transport.calls.call import Call
 from ..transport.calls.freshness import CONSISTENCIES, NO_SESSION, UNBOUNDED, Freshness
 from ..transport.calls.retry import Attempts
+from ..transport.endpoints import Endpoints, ReadFrom
 from ..transport.links.schemes import bare_tls_addresses, default_urls, with_tls
 from ..transport.links.trust import load_ca_context
 from ..transport.links.urls import split_urls
 from ..transport.routes import Routes
-from ..transport.routing.endpoints import Endpoints, ReadFrom
 from .partial_results import PartialResults
 
 DEFAULT_TIMEOUT_S = 30.0

@@ -25,6 +25,7 @@ from .calls.call import Call
 from .calls.first_partition import with_bare_names
 from .calls.retry import Attempts, is_conclusive
 from .calls.session import Session
+from .endpoints import Endpoints
 from .links.direct import BATCH_BYTES_MAX, DirectConnection, DirectHttp, DirectPool, DirectReads
 from .links.failures import NoResponse, NoRoute, NotSent, RefusedByProxy
 from .links.framed import error_from_frame
@@ -33,7 +34,6 @@ from .links.http import HttpPool, HttpResponse, build_response, parse_destinatio
 from .links.lifetime import Lifetime
 from .links.progress import Download, Progress
 from .routing import selection
-from .routing.endpoints import Endpoints
 from .routing.leader_watch import LAG_S, WAITED_S, LeaderWatch, Waiting
 from .silence.diagnosis import Arrival, Diagnosis
 from .silence.hedging import HEDGE_S, SCAN_EXTRA_S, HedgedRead, Hedging

@@ -14,13 +14,13 @@ from ..errors import (
 )
 from ..protocol.frames import MalformedFrame, PageHead
 from .calls.session import Session
+from .endpoints import Endpoints
 from .links.failures import NoResponse, NotSent
 from .links.framed import Subscription
 from .links.framed_pool import FramedPool
 from .links.lifetime import Lifetime
 from .links.trust import join_reasons
 from .routing import selection
-from .routing.endpoints import Endpoints
 from .routing.leader_watch import LeaderWatch, Waiting
 from .routing.site_watch import SiteWatch
 

@@ -145,7 +145,7 @@ async def test_only_nodes_that_doubt_the_leader_are_probed_in_every_round(
 ) -> None:
     for name in ("STEADY_PERIOD_S", "SILENT_S", "LEADER_SILENT_S"):
         monkeypatch.setattr(leader_watch, name, 600.0)
-    monkeypatch.setattr("cute_logger.client.transport.routing.endpoints.FAR_S", 60.0)
+    monkeypatch.setattr("cute_logger.client.transport.endpoints.FAR_S", 60.0)
     first, second = cluster
     second.view["nodes"] = [each | {sign: 300} for each in second.view["nodes"]]
     event = asyncio.Event()
@@ -164,7 +164,7 @@ async def test_idle_client_sends_no_probes(
     cluster: tuple[ScriptedNode, ScriptedNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy machine a node may seem far, and would be probed again.
-    monkeypatch.setattr("cute_logger.client.transport.routing.endpoints.FAR_S", 60.0)
+    monkeypatch.setattr("cute_logger.client.transport.endpoints.FAR_S", 60.0)
     first, second = cluster
     async with AsyncClient([first.url, second.url]) as log:
         await log.cluster()

@@ -11,7 +11,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client
 from cute_logger.client.transport import connections
-from cute_logger.client.transport.routing.endpoints import Endpoints
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.testing.cluster import ProcessCluster
 from support.haproxy import haproxy
 from support.nginx import documented, nginx

@@ -8,9 +8,8 @@ from time import monotonic
 import pytest
 
 from cute_logger.client import Client
-from cute_logger.client.transport import caller, connections
+from cute_logger.client.transport import caller, connections, endpoints
 from cute_logger.client.transport.links.direct import DirectHttp
-from cute_logger.client.transport.routing import endpoints
 from cute_logger.testing.cluster import ProcessCluster
 
 DEADLINE_S = 60

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger import Client
-from cute_logger.client.transport.routing.endpoints import Endpoints
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.nginx import documented, nginx

@@ -9,8 +9,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client
 from cute_logger.client.transport import caller
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.routing import leader_watch
-from cute_logger.client.transport.routing.endpoints import Endpoints
 from cute_logger.client.transport.routing.leader_watch import LeaderWatch
 from support.command import cute_here
 

@@ -16,8 +16,8 @@ import pytest
 from cute_logger.client import AsyncClient, SessionLost, UnknownStream
 from cute_logger.client.internal import caller_of
 from cute_logger.client.tail import tail
+from cute_logger.client.transport.endpoints import BEHIND_MS
 from cute_logger.client.transport.routing import leader_watch, site, site_watch
-from cute_logger.client.transport.routing.endpoints import BEHIND_MS
 from cute_logger.commands.backup import create
 from cute_logger.common.health.status import NodeInfo, member_of
 from cute_logger.node.kafka import follower_reads

@@ -21,8 +21,8 @@ import pytest
 from yarl import URL
 
 from cute_logger.client import AsyncClient
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.links.http import HttpPool
-from cute_logger.client.transport.routing.endpoints import Endpoints
 from cute_logger.common.tls.handshakes import stop_listening
 from cute_logger.node.http import own_writes
 from cute_logger.node.kafka import broker

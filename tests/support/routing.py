@@ -13,8 +13,8 @@ from cute_logger.client.models.cluster import ClusterInfo, cluster_from
 from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.client.transport.calls.call import Call
 from cute_logger.client.transport.calls.retry import Attempts
+from cute_logger.client.transport.endpoints import PROBES_NEEDED, Endpoints, Probe, ReadFrom
 from cute_logger.client.transport.links.http import HttpPool, HttpResponse
-from cute_logger.client.transport.routing.endpoints import PROBES_NEEDED, Endpoints, Probe, ReadFrom
 from support.waiting import DEADLINE_S
 
 N1, N2, N3 = "http://n1:1", "http://n2:1", "http://n3:1"

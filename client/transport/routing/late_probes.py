@@ -20,9 +20,9 @@ from time import monotonic
 from typing import TypeAlias
 
 from ...models.cluster import ClusterInfo
+from ..endpoints import Endpoints
 from ..links.connecting import notices_lost_packets
 from . import selection
-from .endpoints import Endpoints
 
 LATE_S = 30.0
 """Time after which a late probe is ended too."""

@@ -44,11 +44,11 @@ from ...errors import CuteError, NotCaughtUp, ShuttingDown
 from ...host.loggers import get_logger
 from ...models.cluster import ClusterInfo
 from ..calls.session import Session
+from ..endpoints import Endpoints, Probe
 from ..links.lifetime import BackgroundLoop, Lifetime
 from ..links.progress import STALL_S, Download, Progress
 from ..links.urls import base_url
 from . import selection, slow_links
-from .endpoints import Endpoints, Probe
 from .late_probes import LateProbes, PatientAsk
 from .outage import Outage, round_s
 

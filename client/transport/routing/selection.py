@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from ..calls.call import Call
-from .endpoints import Endpoint, Endpoints, far_urls
+from ..endpoints import Endpoint, Endpoints, far_urls
 
 
 def next_node(

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from math import inf
 
 from ....common.health.status import ClusterInfo, NodeInfo, member_of
-from .endpoints import BEHIND_MS, Endpoints, is_far
+from ..endpoints import BEHIND_MS, Endpoints, is_far
 
 LEAVE_S = 3.0
 """Time for which a client must reach the leader before it leaves a learner that receives nothing.

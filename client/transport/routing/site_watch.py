@@ -16,9 +16,9 @@ from ...errors import ClientUnusable, CuteError, NoLeader, NotCaughtUp, NotReady
 from ...host.loggers import get_logger
 from ...models.cluster import ClusterInfo
 from ..calls.retry import is_conclusive
+from ..endpoints import FAR_S, Endpoints
 from ..links.lifetime import Lifetime
 from . import selection
-from .endpoints import FAR_S, Endpoints
 from .leader_watch import ASKED_MAX, LeaderWatch, probe_from
 from .site import Site, reaches_leader
 

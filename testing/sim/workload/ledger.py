@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
 from cute_logger.client.async_client import AsyncClient
-from cute_logger.client.transport.routing.endpoints import ReadFrom
+from cute_logger.client.transport.endpoints import ReadFrom
 
 from ..plan import REPLACEMENTS
 from ..scenario import Sim

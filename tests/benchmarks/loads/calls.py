@@ -19,7 +19,7 @@ from benchmarks.tools.processes import cpu_s_of
 from benchmarks.tools.raw_requests import nats_ports, start_nats
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient, Client
-from cute_logger.client.transport.routing import endpoints
+from cute_logger.client.transport import endpoints
 from cute_logger.testing.cluster import ProcessCluster
 
 PEER = "NATS"

@@ -10,7 +10,7 @@ from statistics import median
 from benchmarks.tools.processes import cpu_s
 from benchmarks.tools.trial import Trial, spread
 from cute_logger.client import AsyncClient
-from cute_logger.client.transport.routing.endpoints import ReadFrom
+from cute_logger.client.transport.endpoints import ReadFrom
 from cute_logger.testing.cluster import ProcessCluster
 from support.processes import PATIENT
 from support.served_reads import served_reads

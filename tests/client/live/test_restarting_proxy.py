@@ -14,7 +14,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client, Consumer, LeaseLost, OutcomeUnknown
 from cute_logger.client.consumer import held_lease
-from cute_logger.client.transport.routing.endpoints import Endpoints
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.common.leases import AWAY_S
 from cute_logger.testing.cluster import ProcessCluster
 from support.extent import beyond_sample

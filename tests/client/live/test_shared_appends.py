@@ -62,9 +62,7 @@ def http_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "cute_logger.client.transport.links.framed_pool.FramedPool.append", no_frames
     )
-    monkeypatch.setattr(
-        "cute_logger.client.transport.routing.endpoints.Endpoints.learn", lambda *_: None
-    )
+    monkeypatch.setattr("cute_logger.client.transport.endpoints.Endpoints.learn", lambda *_: None)
 
 
 async def stored(log: AsyncClient, stream: str = "s") -> list[bytes]:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cute_logger.client.transport.routing.endpoints import RECHECK_S
+from cute_logger.client.transport.endpoints import RECHECK_S
 from cute_logger.client.transport.routing.leader_watch import POLL_CHECK_S, WAITED_S
 from cute_logger.node.http import probe_pacing
 from cute_logger.node.http.probe_pacing import PROBING_MAX, REPEAT_S, ROUTINE_MAX, ProbePacing

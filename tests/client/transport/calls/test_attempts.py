@@ -25,11 +25,11 @@ from cute_logger.client.transport.calls.call import Affinity, Call
 from cute_logger.client.transport.calls.freshness import Freshness
 from cute_logger.client.transport.calls.retry import Attempts, Retries
 from cute_logger.client.transport.calls.retry_warnings import RetryWarnings
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.links.failures import NoResponse, NotSent, RefusedByProxy
 from cute_logger.client.transport.links.framed_pool import FramedAppend
 from cute_logger.client.transport.links.http import HttpResponse
 from cute_logger.client.transport.links.proxies import proxy_refusal
-from cute_logger.client.transport.routing.endpoints import Endpoints
 from cute_logger.client.transport.routing.leader_watch import Waiting
 from cute_logger.client.transport.routing.selection import (
     candidates,

@@ -16,8 +16,8 @@ from cute_logger.client.transport.calls.call import Call
 from cute_logger.client.transport.calls.freshness import NO_SESSION, SESSION, Freshness
 from cute_logger.client.transport.calls.retry import Attempts
 from cute_logger.client.transport.calls.session import Session
+from cute_logger.client.transport.endpoints import Endpoints, Probe
 from cute_logger.client.transport.links.failures import NotSent
-from cute_logger.client.transport.routing.endpoints import Endpoints, Probe
 from cute_logger.client.transport.routing.selection import (
     candidates,
 )

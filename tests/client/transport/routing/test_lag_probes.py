@@ -13,9 +13,9 @@ from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.client.transport.calls.retry import Attempts
 from cute_logger.client.transport.calls.session import Session
+from cute_logger.client.transport.endpoints import Endpoints, Probe
 from cute_logger.client.transport.links.lifetime import Lifetime
 from cute_logger.client.transport.routing import leader_watch
-from cute_logger.client.transport.routing.endpoints import Endpoints, Probe
 from cute_logger.client.transport.routing.leader_watch import LeaderWatch, Waiting, probe_from
 from cute_logger.client.transport.routing.selection import (
     candidates,

@@ -11,10 +11,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 from cute_logger.client.transport.caller import ClusterCaller
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.links import connecting
 from cute_logger.client.transport.links.http import HttpPool
 from cute_logger.client.transport.routing import late_probes
-from cute_logger.client.transport.routing.endpoints import Endpoints
 from cute_logger.client.transport.routing.late_probes import LateProbes, with_jitter
 from cute_logger.client.transport.silence import diagnosis
 from support.routing import BALANCER, N1, N2, N3, topology

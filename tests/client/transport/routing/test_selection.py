@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from cute_logger.client.transport.calls.call import Affinity, Call
+from cute_logger.client.transport.endpoints import Endpoints, Probe
 from cute_logger.client.transport.links.framed_pool import FramedAppend
-from cute_logger.client.transport.routing.endpoints import Endpoints, Probe
 from cute_logger.client.transport.routing.selection import (
     candidates,
     fitter_than,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
-from cute_logger.client.transport.routing.endpoints import Endpoints
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.routing.site import AVOID_S, LEAVE_S, Site
 
 VOTER, LEARNER = "http://voter:1", "http://learner:1"

@@ -14,9 +14,9 @@ from cute_logger.client.errors import (
 from cute_logger.client.transport import connections
 from cute_logger.client.transport.calls.call import Affinity, Call
 from cute_logger.client.transport.calls.retry import Attempts
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.links.failures import NoResponse, NotSent
 from cute_logger.client.transport.links.http import HttpPool, HttpResponse
-from cute_logger.client.transport.routing.endpoints import Endpoints
 from cute_logger.client.transport.routing.selection import (
     may_be_balancer,
 )

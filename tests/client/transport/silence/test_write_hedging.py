@@ -13,9 +13,9 @@ from cute_logger.client.errors import UnknownStream
 from cute_logger.client.models.cluster import ClusterInfo
 from cute_logger.client.transport.calls.call import Call
 from cute_logger.client.transport.calls.retry import Attempts
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.links.failures import NoResponse, NotSent
 from cute_logger.client.transport.links.http import HttpResponse
-from cute_logger.client.transport.routing.endpoints import Endpoints
 from cute_logger.client.transport.silence import diagnosis, hedging, write_hedging
 from cute_logger.client.transport.silence.diagnosis import Arrival
 from cute_logger.client.transport.silence.overtime import LARGE_BYTES

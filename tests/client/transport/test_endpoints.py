@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from cute_logger.client.transport.routing.endpoints import Endpoints, Probe
+from cute_logger.client.transport.endpoints import Endpoints, Probe
 from cute_logger.client.transport.routing.selection import candidates, current_node, should_move
 
 A, B, C = "http://a:1", "http://b:1", "http://c:1"

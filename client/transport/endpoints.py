@@ -15,10 +15,10 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Literal, TypeAlias, get_args
 
-from ...errors import NoLeader
-from ...parameters.arguments import checked_choice, checked_items
-from ..links.schemes import AdvertisedUrls
-from ..links.urls import base_url, split_urls, without_password
+from ..errors import NoLeader
+from ..parameters.arguments import checked_choice, checked_items
+from .links.schemes import AdvertisedUrls
+from .links.urls import base_url, split_urls, without_password
 
 ReadFrom: TypeAlias = Literal["followers", "leader"]
 
