@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from ....common.attempts import ATTEMPT_HEADER, STALE_TICKET, Attempt, Ticket
 from ...errors import ClientUnusable, CuteError, DiskFull, NoLeader, Unauthenticated
+from ..endpoints import Endpoints
 from ..links.proxies import is_from_proxy
 from .call import Call
 from .retry import Attempts, outcome_unknown
@@ -56,10 +57,10 @@ _given_identity: Final = ContextVar[CallIdentity | None]("call_identity", defaul
 class NumberedCall[T]:
     """The sender of one call's attempts."""
 
-    def __init__(self, send: Send[T], session: Session, newest_term: Callable[[], int]) -> None:
+    def __init__(self, send: Send[T], session: Session, endpoints: Endpoints) -> None:
         self._send = send
         self._session = session
-        self._newest_term = newest_term
+        self._endpoints = endpoints
         self._identity = _given_identity.get() or CallIdentity()
 
     async def attempt(
@@ -69,7 +70,7 @@ class NumberedCall[T]:
         identity = self._identity
         identity.number += 1
         number = identity.number
-        ticket = max(self._session.ticket, Ticket(self._newest_term()))
+        ticket = max(self._session.ticket, Ticket(self._endpoints.term))
         for _ in range(TICKETS_MAX):
             headers = {**call.headers, ATTEMPT_HEADER: str(Attempt(identity.id, number, ticket))}
             identity.is_unanswered = True
