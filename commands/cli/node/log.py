@@ -23,8 +23,7 @@ from ....storage.inspection.stopped_folder import StoppedFolder
 from ..reading.read import FORMATS
 from ..shared.connect import json_option
 from ..shared.option_types import LocalPath
-from ..shared.output import byte_progress, print_json
-from ..transfer.lines import report_file
+from ..shared.output import byte_progress, print_json, report_file
 
 FINDINGS_LISTED = 100
 """Most findings listed in JSON; further ones are only counted."""

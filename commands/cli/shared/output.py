@@ -12,13 +12,15 @@ import io
 import json
 import os
 import re
+import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Protocol, TextIO, TypeAlias
 
 from ....common.moments import moment_text
+from ....common.platforms import descriptor_path
 from ....common.units import approx_duration, approx_size
 from ...platforms.console import terminal_has_colors
 
@@ -298,3 +300,11 @@ def byte_progress(title: str) -> Iterator[ByteBar]:
         transient=True,
     ) as shown:
         yield ByteBar(shown, title)
+
+
+def report_file(count: int) -> None:
+    """If stdout is a regular file, report its path and the record count on stderr."""
+    with suppress(OSError):
+        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+            path = descriptor_path(sys.stdout.fileno())
+            print(f"{count} records written to {path}", file=sys.stderr)

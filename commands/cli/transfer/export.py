@@ -28,7 +28,7 @@ from ..shared.connect import (
     strict_option,
 )
 from ..shared.option_types import Position
-from .lines import report_file
+from ..shared.output import report_file
 
 
 @click.command(

@@ -6,17 +6,15 @@ import asyncio
 import concurrent.futures
 import os
 import shlex
-import stat
 import sys
 import threading
 from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import click
 
 from ....client.transport.links.urls import mask_passwords
 from ....common.plain_text import NotPlainText, to_plain_text
-from ....common.platforms import descriptor_path
 from ...formats import CHUNK_BYTES, LINE_BYTES_MAX
 from ...platforms.console import open_binary, read_input
 
@@ -144,11 +142,3 @@ def suggested_command(
     if programs:
         programs = [f"{programs[0]} < {shlex.quote(file)}", *programs[1:]]
     return " | ".join([*programs, typed])
-
-
-def report_file(count: int) -> None:
-    """If stdout is a regular file, report its path and the record count on stderr."""
-    with suppress(OSError):
-        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
-            path = descriptor_path(sys.stdout.fileno())
-            click.echo(f"{count} records written to {path}", err=True)
