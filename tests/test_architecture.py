@@ -68,7 +68,10 @@ def test_tour_names_only_what_its_files_define() -> None:
         (
             "client",
             "client/api client/consumer client/work client/global_order"
-            " client client/producer client/transport",
+            " client client/producer client/aio client/blocking client/host"
+            " client/parameters client/values"
+            " client/transport client/transport/calls client/transport/links"
+            " client/transport/routing client/transport/silence",
         ),
     ],
 )

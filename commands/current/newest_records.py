@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, Self, TypeAlias
 
-import lz4.block
+import lz4.block  # type: ignore[import-untyped]  # it ships no types
 import msgspec
 
 from cute_logger.client import Record
