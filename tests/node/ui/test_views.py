@@ -167,7 +167,7 @@ async def test_restricted_token_is_shown_the_missing_permission(
 
 async def test_write_token_appends_a_record(url: str, visit) -> None:
     async with AsyncClient(url, token=ROOT) as log:
-        token = await log.create_token("writer", "write", streams=["compacted"])
+        token = await log.create_token("writer", "write", streams=["compacted"], groups=[])
         tab = await signed_in(visit, f"{url}/#/streams/compacted", token)
         await tab.get_by_role("button", name="Append a record").click()
         await tab.get_by_text("that your token may not read are not listed").wait_for()
@@ -182,7 +182,7 @@ async def test_forged_letter_does_not_stop_the_resend_of_the_others(
 ) -> None:
     url, _ = node
     async with AsyncClient(url, token=ROOT) as log:
-        await log.create_token("forger", "write", streams="team-failed")
+        await log.create_token("forger", "write", streams="team-failed", groups=[])
         await log.produce(
             "team-failed", Record("forged", None, {"cute-stream": "team-jobs"}), create=True
         )
