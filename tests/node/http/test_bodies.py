@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cute_logger.node.http.bodies import JSON, MSGPACK, BodyTypes, decode_body
 from cute_logger.node.http.handlers.cluster import MemberBody
 from cute_logger.node.http.handlers.records import JsonAppend, MsgpackAppend, build_append
-from cute_logger.node.http.handlers.streams import _refusal
+from cute_logger.node.http.handlers.streams import config_refusal
 from cute_logger.node.requests.problems import Problem
 from cute_logger.node.stream_settings import StreamConfigError, parse_stream_config
 from cute_logger.storage.batches.record import Record, decode_records
@@ -212,7 +212,7 @@ def test_error_message_is_short_for_any_input() -> None:
     value = "x" * 100_000
     with pytest.raises(StreamConfigError) as error:
         parse_stream_config({"segment.bytes": value})
-    assert len(_refusal(error.value).detail) < 1_000
+    assert len(config_refusal(error.value).detail) < 1_000
 
 
 @pytest.mark.parametrize(
