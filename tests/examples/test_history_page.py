@@ -21,7 +21,7 @@ from support.parquet import rows_in
 from support.sessions import output_below, session_of
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = (DOCS / "history.md").read_text() + (DOCS / "reference/history-queries.md").read_text()
+PAGE = (DOCS / "history.md").read_text() + (DOCS / "reference/history.md").read_text()
 DUCKDB, _, ERRORS, WITH_TODAY, POLARS, SPARK = re.findall(
     r"^```python\n(.*?)^```$", PAGE, re.M | re.S
 )

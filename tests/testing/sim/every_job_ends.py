@@ -1,7 +1,7 @@
 """Every job of a busy service ends in time, whichever jobs hang, crash or fail beside it.
 
 Each seed draws a `Service`. New jobs arrive until its troubles are over, and `Referee` holds the
-workers to docs/reference/job-attempts.md. The cluster has one node, because replication would take
+workers to docs/reference/workers.md. The cluster has one node, because replication would take
 most of the CPU time and decides nothing here.
 """
 
