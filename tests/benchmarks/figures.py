@@ -1,4 +1,4 @@
-"""The benchmark that writes the tables of `docs/figures.md` and the README's headline figures."""
+"""The benchmark that writes tables of `RESULTS.md` and the README's headline figures."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ Cases = dict[Case, dict[str, Callable[[Measured], float]]]
 
 
 class Feature(NamedTuple):
-    """Another benchmark that `figures` runs, to quote some of its results in docs/figures.md."""
+    """Another benchmark that `figures` runs, to quote some of its results in RESULTS.md."""
 
     load: Callable[..., Any]
     options: Mapping[str, float]
@@ -125,7 +125,7 @@ async def figures(
     only: str = "",
     write: int = 1,
 ) -> None:
-    """Run the benchmarks for docs/figures.md: cases beside NATS and etcd, failover, features.
+    """Run the benchmarks for RESULTS.md: cases beside NATS and etcd, failover, features.
 
     `--matrix 1` adds cases with larger batches, more producers, streams and subscribers, and the
     CPU time of nodes and clients per record. `nodes` is our cluster's size in cases and failovers.

@@ -1,4 +1,4 @@
-"""The page docs/figures.md, and the command that writes it."""
+"""The pages of figures, and the command that writes their tables."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ def test_table_names_its_machine_only_if_that_is_not_the_pages() -> None:
 
 
 def test_a_table_is_published_on_the_page_that_has_it() -> None:
-    assert benchmark.page_of("peers").name == "figures.md"
+    assert benchmark.page_of("deployed").name == "figures.md"
     assert benchmark.page_of("failover").name == "RESULTS.md"
 
 
 def test_readme_repeats_the_headline_figures_of_the_page() -> None:
-    page, readme = (ROOT / "docs/figures.md").read_text(), (ROOT / "README.md").read_text()
+    page, readme = benchmark.page_of("peers").read_text(), (ROOT / "README.md").read_text()
     figures = {row: re.findall(rf"\| {re.escape(row)} \| (\S+) ", page)[0] for row in HEADLINES}
     assert with_headlines(readme, figures) == readme
 

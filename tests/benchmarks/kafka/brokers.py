@@ -144,7 +144,7 @@ def kafka_brokers(
     """Compare three nodes with three Kafka brokers, with and without `flush.messages=1`.
 
     The systems take each load in random order, after `warm_ups` rounds that do not count. With
-    `--write 1`, docs/figures.md is updated; that needs an idle machine. `--only read` measures only
+    `--write 1`, RESULTS.md is updated; that needs an idle machine. `--only read` measures only
     the rows that begin with that word, and leaves the page unchanged.
     """
     rows = {row: load for row, load in ROWS.items() if row.startswith(only)}
