@@ -8,7 +8,7 @@ from typing import Final
 PUBLIC_MODULES: Final[Mapping[str, str]] = {
     "cute_logger.client": "the clients, their arguments, results and errors; also in `cute_logger`",
     "cute_logger.client.eventsourcing": "a persistence module for the library `eventsourcing`",
-    "cute_logger.history": "clients that also [read trimmed records](replay.md)",
+    "cute_logger.history": "clients that also [read trimmed records](history.md)",
     "cute_logger.storage": "[a log in a local folder](../../storage/README.md), without a cluster",
     "cute_logger.testing": "the cluster for [failover tests](../failover-tests.md)",
     "cute_logger.testing.sim": "[`Sim`](#sim), for the scenarios of `cute sim --app`",
