@@ -15,20 +15,46 @@ _EXPONENT_MAX: Final = 307
 
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*+)(?:\.([0-9]++))?(?:[eE]([+-]?[0-9]++))?")
 _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
-_ALTERED: Final = re.compile(
+_FORMULA: Final = re.compile(
     r"""
     [\t\r\n']                                       # may be dropped, and uncover a formula
-    | \s*+ (?:
-        [-=+@－＝＋＠]                                # a formula
-        | \#(?:N/A|[A-Z/0]++[!?]) \s*+ \Z           # an error value
-        | 0[0-9]++ (?:[.,][0-9]*+)? \s*+ \Z         # leading zeros
-        | [0-9.,]++ [eE] [+-]?[0-9]++ \s*+ \Z       # an exponent, such as the hash 12e345
-        | [0-9]{1,2} (?:[-/.][0-9]{1,2}){1,2} \Z     # taken for a date, such as 3/4 or 1.2.3
-    )
+    | \s*+ [-=+@－＝＋＠]
+    | \s*+ \#(?:N/A|[A-Z/0]++[!?]) \s*+ \Z          # an error value
     """,
     re.VERBOSE,
 )
-_FORMATTED_NUMBER: Final = re.compile(r"[\d\s.,'’%()$€£¥+-]++")
+_OTHER_NUMBER: Final = re.compile(
+    r"""
+    [\s$€£¥−]*+ (?:
+        [0０]\d++ (?:[.,]\d*+)?                      # leading zeros
+        | [\d.,]++ [eE] [+-]?\d++                   # an exponent, such as the hash 12e345
+        | \([\d.,eE$€£¥]++\) | [\d.,]++ [+-]        # a sign as accountants write it
+        | \d++ \s \d++/\d++                         # a fraction
+        # Gnumeric would infer a decimal comma, and read the number 1.234 in that column as 1234.
+        | [\d.]*+ , \d[\d.,]*+
+        | \d{1,3} (?:\.\d{3}){2,}
+    ) [\s$€£¥%]*+
+    """,
+    re.VERBOSE,
+)
+_MONTH: Final = (
+    "(?:jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|aug(?:ust)?"
+    "|sep(?:t|tember)?|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?)"
+)
+_GUESSED_DATE: Final = re.compile(
+    rf"""
+    \s*+ (?:
+        \d\d? [-/.] \d\d? (?:[-/.] (?:\d\d?|\d{{4}}))?              # 3/4, 1.2.3, 1/2/2026
+        | \d{{4}} [-/] \d\d? | \d\d? [-/] \d{{4}}                   # 2026-01
+        | {_MONTH} [-/.\ ]? (?:\d\d?|\d{{4}})                       # SEPT2
+        | \d\d? [-/.\ ]? {_MONTH} (?:[-/.\ ]? \d\d?)?               # 1-Mar
+        | \d++ : \d                                                 # the ratio 3:1
+    ) (?:\s++ \d\d?:[\d:.]++)? \s*+
+    """,
+    re.VERBOSE | re.IGNORECASE,
+)
+"""Text that becomes a date or time, of which the spreadsheet guesses a part or the order."""
+_FORMATTED_NUMBER: Final = re.compile(r"[\d\s.,'’%()$€£¥+−-]++|\d++:\d\d")
 
 
 class CellStyle(NamedTuple):
@@ -52,13 +78,22 @@ def _spreadsheet_number(text: str) -> str:
 
 
 def _spreadsheet_text(text: str) -> str:
-    if text[:1].isalpha() and text.isprintable():  # the usual case
+    if text[-1:].isalpha() and text[0].isalpha() and text.isprintable():  # the usual case
         return quoted(text)
     if (found := _NUMBER.fullmatch(text)) and found[3] is None:
         return _spreadsheet_number(text)
     if not text.isprintable():  # Gnumeric refuses a file with control characters
         text = _CONTROL.sub(lambda control: f"\\u{ord(control[0]):04x}", text)
-    return quoted("'" + text if _ALTERED.match(text) or _is_long_number(text) else text)
+    return quoted("'" + text if _would_be_altered(text) else text)
+
+
+def _would_be_altered(text: str) -> bool:
+    return bool(
+        _FORMULA.match(text)
+        or _OTHER_NUMBER.fullmatch(text)
+        or _GUESSED_DATE.fullmatch(text)
+        or _is_long_number(text)
+    )
 
 
 def _is_exact(number: re.Match[str]) -> bool:

@@ -17,7 +17,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.commands.formats import csv_table
-from cute_logger.commands.formats.csv_cells import FOR_SPREADSHEETS
+from cute_logger.commands.formats.csv_cells import FOR_SPREADSHEETS, UNCHANGED
 from cute_logger.commands.formats.csv_table import CsvTable
 from support.command import Finished
 from support.skips import needs_programs
@@ -32,9 +32,15 @@ GUARDED_TEXTS = [
     *("=1+1", "+351 912 345 678", "-a", "-2+3", "@SUM(A1)", " =1", "\t=1", "\n=1", "＝1", "+5"),
     *("'quoted", "#N/A", "#DIV/0!", "007", "01.50", "12e345", "1E5", "1234567890123456"),
     *("4111 1111 1111 1111", "1,234,567,890,123,456", "0.12345678901234567"),
-    *("1.2.3", "3/4", "1-2"),
+    *("1.2.3", "3/4", "1-2", "3/4 ", "3/4 12:00", "1/2/2026", "2026-01", "12/2026", "3:1", "1 1/2"),
+    *("Sep-2", "1 March", "SEPT2", "Oct 2026", "May-26", "1-Mar-26"),
+    *("1,5", "1,234", "$1,234.50", "1.234.567", "(5)", "5-", "$007", "００７", "1e5%", "(1e5)"),
+    *("−1234567890123456789", "1234567890123456789:00"),
 ]
-PLAIN_TEXTS = ["ends a line\n", "Zoë 🍐", 'a "fig",\nor two; =1', "a=b", "#1", "e5", "1.2.3.4"]
+PLAIN_TEXTS = [
+    *("ends a line\n", "Zoë 🍐", 'a "fig",\nor two; =1', "a=b", "#1", "e5", "1.2.3.4", "May"),
+    *("Marc 2", "10.0.0.1", "100-200", "555-1234", "2 apples", "1, 2"),
+]
 KEPT_NUMBERS = ["-5", "0", "12.50", "-0.001", "123456789012345", "0.000000000000000012"]
 KEPT_JSON_NUMBERS = [*KEPT_NUMBERS, "1e5", "-1.5E-7", "1.500000000000000000", "1e307"]
 GUARDED_JSON_NUMBERS = [
@@ -65,6 +71,11 @@ async def write(client: AsyncClient, *records: Record | str | bytes, name: str =
 @pytest.mark.parametrize("text", GUARDED_TEXTS)
 def test_text_that_a_spreadsheet_would_alter_is_guarded(text: str) -> None:
     assert FOR_SPREADSHEETS.text(text) == f'"\'{text}"'
+
+
+@pytest.mark.parametrize("text", [*PLAIN_TEXTS, "2026-01-31", TIME, "12:30", "5%", "$0.50"])
+def test_other_text_is_unchanged(text: str) -> None:
+    assert FOR_SPREADSHEETS.text(text) == UNCHANGED.text(text)
 
 
 def test_only_numbers_that_would_be_rounded_become_text() -> None:
@@ -236,18 +247,33 @@ async def write_awkward_cells(client: AsyncClient) -> list[str]:
     return texts + numbers
 
 
+def in_gnumeric(done: Finished, folder: Path) -> dict[tuple[int, int], str | float]:
+    """Return the cells by row and column."""
+    (folder / "s.csv").write_bytes(done.stdout)
+    command = ["ssconvert", "--export-type=Gnumeric_XmlIO:sax:0", "s.csv", "s.xml"]
+    subprocess.run(command, cwd=folder, env={"LC_ALL": "C.UTF-8"}, check=True)
+    read_as = {"60": str, "40": float}  # a formula has no type
+    return {
+        (int(cell.get("Row")), int(cell.get("Col"))): read_as[cell.get("ValueType")](cell.text)
+        for cell in ElementTree.parse(folder / "s.xml").iterfind(".//{*}Cell")
+    }
+
+
+@needs_programs("ssconvert")
+async def test_text_does_not_change_the_numbers_of_its_column(client, shell, tmp_path) -> None:
+    """Gnumeric guesses each column's decimal separator."""
+    texts = {f"f{number}": text for number, text in enumerate(GUARDED_TEXTS + PLAIN_TEXTS)}
+    await write(client, json.dumps(dict.fromkeys(texts, 1.234)), json.dumps(texts))
+    sheet = in_gnumeric(await shell("export s --csv"), tmp_path)
+    columns = [(sheet[1, 3 + at], sheet[2, 3 + at]) for at in range(len(texts))]
+    assert columns == [(1.234, text) for text in texts.values()]
+
+
 @needs_programs("ssconvert")
 async def test_gnumeric_shows_each_cell_as_it_was_written(client, shell, tmp_path: Path) -> None:
     written = await write_awkward_cells(client)
     await write(client, '{"=é": "\\u001b[0m\\u0000"}')
-    (tmp_path / "s.csv").write_bytes((await shell("export s --csv")).stdout)
-    command = ["ssconvert", "--export-type=Gnumeric_XmlIO:sax:0", "s.csv", "s.xml"]
-    subprocess.run(command, cwd=tmp_path, env={"LC_ALL": "C.UTF-8"}, check=True)  # noqa: ASYNC221
-    read_as = {"60": str, "40": float}  # a formula has no type
-    sheet = {
-        (int(cell.get("Row")), int(cell.get("Col"))): read_as[cell.get("ValueType")](cell.text)
-        for cell in ElementTree.parse(tmp_path / "s.xml").iterfind(".//{*}Cell")
-    }
+    sheet = in_gnumeric(await shell("export s --csv"), tmp_path)
     numbers = len(PLAIN_TEXTS + GUARDED_TEXTS), len(written) - len(GUARDED_JSON_NUMBERS)
     expected = [float(each) if at in range(*numbers) else each for at, each in enumerate(written)]
     column = [sheet[row, 3] for row in range(len(written) + 2)]
