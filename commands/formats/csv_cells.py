@@ -63,6 +63,7 @@ class CellStyle(NamedTuple):
     text: Callable[[str], str]
     number: Callable[[str], str]
     """For a number as JSON writes it."""
+    title: Callable[[str], str]
 
 
 def quoted(text: str) -> str:
@@ -83,8 +84,17 @@ def _spreadsheet_text(text: str) -> str:
     if (found := _NUMBER.fullmatch(text)) and found[3] is None:
         return _spreadsheet_number(text)
     if not text.isprintable():  # Gnumeric refuses a file with control characters
-        text = _CONTROL.sub(lambda control: f"\\u{ord(control[0]):04x}", text)
+        text = _CONTROL.sub(_escaped, text)
     return quoted("'" + text if _would_be_altered(text) else text)
+
+
+def _spreadsheet_title(text: str) -> str:
+    """Keep a title on one line: Gnumeric guesses the separator from a file's second line."""
+    return _spreadsheet_text(re.sub("[\r\n]", _escaped, text))
+
+
+def _escaped(control: re.Match[str]) -> str:
+    return f"\\u{ord(control[0]):04x}"
 
 
 def _would_be_altered(text: str) -> bool:
@@ -114,5 +124,5 @@ def _is_long_number(text: str) -> bool:
     return sum(map(str.isdigit, text)) > DIGITS_MAX
 
 
-UNCHANGED: Final = CellStyle(quoted, str)
-FOR_SPREADSHEETS: Final = CellStyle(_spreadsheet_text, _spreadsheet_number)
+UNCHANGED: Final = CellStyle(quoted, str, quoted)
+FOR_SPREADSHEETS: Final = CellStyle(_spreadsheet_text, _spreadsheet_number, _spreadsheet_title)

@@ -21,7 +21,7 @@ from cute_logger.common.units import MiB
 from cute_logger.storage.spooled_merge import SpooledMerge
 
 from . import CHUNK_BYTES
-from .csv_cells import FOR_SPREADSHEETS, UNCHANGED, quoted
+from .csv_cells import FOR_SPREADSHEETS, UNCHANGED
 
 FIELDS_MAX: Final = 16_000
 """Number of different fields; a spreadsheet has 16,384 columns."""
@@ -102,8 +102,7 @@ class CsvTable:
     def pieces(self) -> Iterator[bytes]:
         """Yield the header and the rows in UTF-8, as groups of whole lines."""
         width = len(self._titles)
-        title = quoted if self._is_raw else self._style.text
-        piece = bytearray(",".join(map(title, self._titles)).encode() + b"\n")
+        piece = bytearray(",".join(map(self._style.title, self._titles)).encode() + b"\n")
         for _, (_, cell_count), line in self._rows.items():
             piece += line + b"," * (width - cell_count) + b"\n"
             if len(piece) > CHUNK_BYTES:

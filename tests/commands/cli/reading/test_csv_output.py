@@ -270,6 +270,13 @@ async def test_text_does_not_change_the_numbers_of_its_column(client, shell, tmp
 
 
 @needs_programs("ssconvert")
+async def test_field_name_cannot_choose_the_separator(client, shell, tmp_path: Path) -> None:
+    await write(client, json.dumps({'a\n";=1+1;': "b;=1+1;", "c\r": 1}))
+    sheet = in_gnumeric(await shell("export s --csv"), tmp_path)
+    assert [sheet[0, 3], sheet[1, 3], sheet[0, 4]] == ['a\\u000a";=1+1;', "b;=1+1;", "c\\u000d"]
+
+
+@needs_programs("ssconvert")
 async def test_gnumeric_shows_each_cell_as_it_was_written(client, shell, tmp_path: Path) -> None:
     written = await write_awkward_cells(client)
     await write(client, '{"=é": "\\u001b[0m\\u0000"}')
