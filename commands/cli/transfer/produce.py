@@ -438,7 +438,7 @@ async def _send_until_stopped(
     except RunForgotten as forgotten:
         raise forgotten.error_at(run.point or plan.start) from forgotten
     except Exception as error:
-        if not isinstance(error, WrongResumePoint) or tally.count:
+        if not isinstance(error, WrongResumePoint) or tally.count or tally.unknown:
             tally.stop_at(run.point)
         raise
     if tally.failure is not None:

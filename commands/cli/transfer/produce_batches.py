@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import os
+import zlib
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ....client.internal import stop_at_first_failure
 from ....client.transport.routes import Route
 from ....common.units import count_text
 from ...admin.keys import KeyRouter, Records, split_records
-from .produce_resume import PartitionPoint, ResumedPartition, ResumePoint, WrongResumePoint
+from .produce_resume import (
+    PartitionPoint,
+    ResumedPartition,
+    ResumePoint,
+    SentPartition,
+    WrongResumePoint,
+    extend_checksum,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from ....client import AsyncClient, BatchingProducer
-    from ....client.producer.stored_prefix import StoredPrefix
     from ..shared.output import Counter
     from .produce_plan import ProducePlan
     from .produce_totals import ProduceTotals
@@ -57,8 +65,9 @@ class BatchedRun:
         self._route: Route | None = None
         self._resumed: dict[str, ResumedPartition] = {}
         self._producers: dict[str, BatchingProducer] = {}
-        self._prefixes: dict[str, StoredPrefix] = {}
+        self._sent: dict[str, SentPartition] = {}
         self._read_count = 0
+        self._read_checksum = self._start_checksum = zlib.crc32(os.fsencode(tally.stream))
         self._unflushed_bytes = 0
 
     async def send(
@@ -82,12 +91,13 @@ class BatchedRun:
         if self._route is None:
             return self._start
         if self._is_caught_up and self._tally.failure is None and self._is_all_sent:
-            return ResumePoint(self._read_count)
-        if not all(prefix.is_tracked for prefix in self._prefixes.values()):
+            return ResumePoint(self._read_count, checksum=self._read_checksum)
+        if not all(each.prefix.is_tracked for each in self._sent.values()):
             return None
-        point = ResumePoint(self._start.count, (*map(self._point_of, self._route.partitions),))
-        if len(point.partitions) == 1 and not point.unsettled_count:
-            return ResumePoint(point.stored_count)
+        partitions = tuple(map(self._point_of, self._route.partitions))
+        point = ResumePoint(self._start.count, partitions, self._start_checksum)
+        if len(partitions) == 1 and not point.unsettled_count:
+            return ResumePoint(point.stored_count, checksum=partitions[0].checksum)
         return point
 
     @property
@@ -101,10 +111,11 @@ class BatchedRun:
         return all(each.is_caught_up for each in self._resumed.values())
 
     def _point_of(self, name: str) -> PartitionPoint:
-        earlier = self._resumed[name].point if name in self._resumed else PartitionPoint()
-        if (prefix := self._prefixes.get(name)) is None:
-            return earlier
-        return PartitionPoint(earlier.count + prefix.count, prefix.unsettled)
+        if name in self._sent:
+            return self._sent[name].point()
+        if name in self._resumed:
+            return self._resumed[name].point
+        return PartitionPoint(checksum=self._start_checksum)
 
     async def _send_portions(
         self, portions: AsyncIterator[Portion], count_more: Counter, signals: StopSignals
@@ -130,28 +141,50 @@ class BatchedRun:
             )
 
     async def _send_portion(self, portion: Portion) -> None:
-        skipped = min(len(portion.records), max(0, self._start.count - self._read_count))
-        self._read_count += skipped
-        records = portion.records[skipped:]
+        records = self._skip_stored(portion.records)
         if not records:
             return
         route = await self._current_route()
         if self._tally.failure is not None:
             return
-        self._read_count += len(records)
-        for name, own in split_records(route, records).items():
+        self._count_read(records)
+        shares = split_records(route, records)
+        for name, resumed in self._resumed.items():
+            shares[name] = resumed.skip_stored(shares.get(name, []))
+        for name, own in shares.items():
             await self._send_records(name, own)
         self._unflushed_bytes += portion.size
         if len(self._producers) > 1 and self._unflushed_bytes > _UNFLUSHED_BYTES_MAX:
             await self._flush()
         self._tally.collect()
 
+    def _skip_stored(self, records: Records) -> Records:
+        """Return the records after the leading ones that are stored, and check those."""
+        start = self._start
+        if self._read_count >= start.count:
+            return records
+        skipped = records[: start.count - self._read_count]
+        self._count_read(skipped)
+        self._start_checksum = self._read_checksum
+        if self._read_count == start.count and start.checksum not in (None, self._start_checksum):
+            raise WrongResumePoint(
+                f"--resume: the input's first {start.count} records differ from those that the"
+                " earlier run has stored. Use that run's stream, input and options"
+            )
+        return records[len(skipped) :]
+
+    def _count_read(self, records: Records) -> None:
+        self._read_count += len(records)
+        self._read_checksum = extend_checksum(self._read_checksum, records)
+
     async def _send_records(self, name: str, records: Records) -> None:
         if (resumed := self._resumed.get(name)) is not None:
             compression = self._plan.compression
             records = await resumed.catch_up(self._client, records, compression, self._tally.add)
         if records:
-            self._tally.wait_for(name, len(records), await self._producer(name).send_many(records))
+            producer = self._producer(name)
+            self._sent[name].add(records)
+            self._tally.wait_for(name, len(records), await producer.send_many(records))
 
     async def _current_route(self) -> Route:
         """Return the route for the next records. Keys that move must not overtake their records."""
@@ -162,7 +195,8 @@ class BatchedRun:
             if self._tally.failure is None:
                 await self._close_producers()
                 self._route, self._start = route, ResumePoint(self._read_count)
-                self._resumed, self._prefixes = {}, {}
+                self._start_checksum = self._read_checksum
+                self._resumed, self._sent = {}, {}
         return self._route
 
     def _first_route(self, current: Route) -> Route:
@@ -177,7 +211,8 @@ class BatchedRun:
             )
         names = current.partitions[: len(points)]
         self._resumed = {
-            name: ResumedPartition(name, point) for name, point in zip(names, points, strict=True)
+            name: ResumedPartition(name, point, self._start_checksum)
+            for name, point in zip(names, points, strict=True)
         }
         return Route(current.partitioner, names)
 
@@ -189,7 +224,8 @@ class BatchedRun:
                 compression=self._plan.compression,
                 create=self._plan.create,
             )
-            self._prefixes[name] = stop_at_first_failure(self._producers[name])
+            prefix = stop_at_first_failure(self._producers[name])
+            self._sent[name] = SentPartition(self._point_of(name), prefix)
         return self._producers[name]
 
     async def _flush(self) -> None:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import re
 import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 import msgspec
 
+from ....client import Record
 from ....client.errors import IdempotencyConflict
 from ....client.internal import resend_batch
 from ....client.producer.producer_pool import PRODUCER_LOST
-from ....client.producer.stored_prefix import UnsettledBatches
+from ....client.producer.stored_prefix import StoredPrefix, UnsettledBatches
 from ....common.units import count_text
 
 if TYPE_CHECKING:
@@ -22,6 +24,18 @@ if TYPE_CHECKING:
     from ...admin.keys import Records
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
+_SHORT_POINT = re.compile("([0-9]+)(?:-([0-9a-f]{8}))?")
+
+
+def extend_checksum(checksum: int, records: Records) -> int:
+    """Add the records' keys and values to a CRC. Their times and headers may vary between runs."""
+    lines: list[Any] = [_line_of(each) if isinstance(each, Record) else each for each in records]
+    return zlib.crc32(b"\n".join([*lines, b""]), checksum)
+
+
+def _line_of(record: Record) -> bytes:
+    value = record.value or b""
+    return value if record.key is None else b"%b\0%b" % (record.key, value)
 
 
 class PartitionPoint(msgspec.Struct, array_like=True, frozen=True):
@@ -31,6 +45,8 @@ class PartitionPoint(msgspec.Struct, array_like=True, frozen=True):
     """Number of leading records that are stored."""
     unsettled: UnsettledBatches | None = None
     """The batches after those, which may be stored."""
+    checksum: int = 0
+    """The checksum of the `ResumePoint`, extended by the stored records."""
 
 
 class ResumePoint(msgspec.Struct, array_like=True, frozen=True):
@@ -42,6 +58,8 @@ class ResumePoint(msgspec.Struct, array_like=True, frozen=True):
     """The progress of the later records, with an item for each partition that the stream had.
     Empty if none of them is stored.
     """
+    checksum: int | None = None
+    """The checksum of the stream's name and the leading records; None if the user counted them."""
 
     @property
     def stored_count(self) -> int:
@@ -53,9 +71,9 @@ class ResumePoint(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def text(self) -> str:
-        """The argument of `--resume`: a number, if that says everything."""
+        """The argument of `--resume`: the count and the checksum, if they say everything."""
         if not self.partitions:
-            return str(self.count)
+            return str(self.count) if self.checksum is None else f"{self.count}-{self.checksum:08x}"
         packed = zlib.compress(msgspec.msgpack.encode(self))  # its checksum reveals a bad copy
         return urlsafe_b64encode(packed).decode().rstrip("=")
 
@@ -73,13 +91,14 @@ class ResumePoint(msgspec.Struct, array_like=True, frozen=True):
 
     def without_unsettled(self) -> ResumePoint:
         """Return the point from which the records with an unknown outcome count as missing."""
-        return ResumePoint(self.count, tuple(PartitionPoint(one.count) for one in self.partitions))
+        settled = (PartitionPoint(one.count, None, one.checksum) for one in self.partitions)
+        return ResumePoint(self.count, tuple(settled), self.checksum)
 
 
 def parse_resume_point(text: str) -> ResumePoint:
     """Return the point whose `text` this is. Raises ValueError."""
-    if text.isascii() and text.isdigit():
-        return ResumePoint(int(text))
+    if found := _SHORT_POINT.fullmatch(text):
+        return ResumePoint(int(found[1]), checksum=int(found[2], 16) if found[2] else None)
     try:
         packed = zlib.decompress(urlsafe_b64decode(f"{text}=="))
         return msgspec.msgpack.decode(packed, type=ResumePoint)
@@ -92,11 +111,13 @@ def parse_resume_point(text: str) -> ResumePoint:
 class ResumedPartition:
     """A partition's share of an input, of which an earlier run has sent the beginning."""
 
-    def __init__(self, name: str, point: PartitionPoint) -> None:
+    def __init__(self, name: str, point: PartitionPoint, checksum: int) -> None:
+        """`checksum` is that of the records before the shares."""
         self.point = point
         """The stored records, including the batches that this run has settled."""
         self._name = name
         self._skip_count = point.count
+        self._checksum = checksum
         self._held: Records = []
         """The beginning of the first unsettled batch."""
 
@@ -105,6 +126,21 @@ class ResumedPartition:
         """True once all records that the earlier run has sent are accounted for."""
         return not self._skip_count and self.point.unsettled is None
 
+    def skip_stored(self, records: Records) -> Records:
+        """Return the records after the stored ones. Raises WrongResumePoint if those differ."""
+        if not self._skip_count:
+            return records
+        skipped = records[: self._skip_count]
+        self._checksum = extend_checksum(self._checksum, skipped)
+        if len(skipped) == self._skip_count and self._checksum != self.point.checksum:
+            raise WrongResumePoint(
+                f"--resume: the records for {self._name} differ from those that the earlier run has"
+                " stored. Use that run's stream, input and options. If you have changed the key of"
+                " a refused record, move it to the end of the input"
+            )
+        self._skip_count -= len(skipped)
+        return records[len(skipped) :]
+
     async def catch_up(
         self,
         client: AsyncClient,
@@ -112,13 +148,11 @@ class ResumedPartition:
         compression: str | None,
         on_stored: Callable[[str, range], None],
     ) -> Records:
-        """Skip the stored records and resend the unsettled ones; return those never sent.
+        """Resend the unsettled records among those of `skip_stored`; return those never sent.
 
         `on_stored` gets the partition and the offsets of each batch that is settled.
         """
-        skipped = min(self._skip_count, len(records))
-        self._skip_count -= skipped
-        self._held += records[skipped:]
+        self._held += records
         while (unsettled := self.point.unsettled) is not None:
             count = unsettled.counts[0]
             if len(self._held) < count:
@@ -135,10 +169,43 @@ class ResumedPartition:
             except PRODUCER_LOST as refusal:
                 raise RunForgotten(str(refusal)) from refusal
             on_stored(self._name, range(receipt.first_offset, receipt.last_offset + 1))
-            self.point = PartitionPoint(self.point.count + count, unsettled.without_first())
+            self.point = PartitionPoint(
+                self.point.count + count,
+                unsettled.without_first(),
+                extend_checksum(self.point.checksum, self._held[:count]),
+            )
             del self._held[:count]
         unsent, self._held = self._held, []
         return unsent
+
+
+class SentPartition:
+    """The records of a partition's share that this run has given to a producer."""
+
+    def __init__(self, start: PartitionPoint, prefix: StoredPrefix) -> None:
+        """`start` has the records before them, and `prefix` is the producer's."""
+        self.prefix = prefix
+        self._start = start
+        self._checksum = start.checksum
+        self._summed_count = 0
+        self._unsummed: Records = []
+
+    def add(self, records: Records) -> None:
+        """Keep the records until they are stored, and so belong to the checksum."""
+        self._sum_stored()
+        if self.prefix.is_tracked:
+            self._unsummed += records
+
+    def point(self) -> PartitionPoint:
+        self._sum_stored()
+        count = self._start.count + self.prefix.count
+        return PartitionPoint(count, self.prefix.unsettled, self._checksum)
+
+    def _sum_stored(self) -> None:
+        if count := self.prefix.count - self._summed_count:
+            self._checksum = extend_checksum(self._checksum, self._unsummed[:count])
+            self._summed_count += count
+            del self._unsummed[:count]
 
 
 class WrongResumePoint(click.ClickException):

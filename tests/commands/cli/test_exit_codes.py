@@ -87,7 +87,7 @@ async def test_interrupted_command_exits_130_without_a_traceback(node: ScriptedN
     async with asyncio.timeout(60):
         _, stderr = await process.communicate()
     (note,) = stderr.splitlines()
-    assert (process.returncode, note.endswith(b" --resume 1")) == (130, True)
+    assert (process.returncode, b" --resume 1-" in note) == (130, True)
     assert node.values == [b"a"]
 
 

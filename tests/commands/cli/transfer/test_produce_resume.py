@@ -102,7 +102,7 @@ async def test_nothing_follows_a_refused_row_until_it_is_corrected(client, shell
     assert f"stored {len(await stored_rows(client))} rows from the start" in failed.stderr
     point = point_in(failed.stderr)
     assert json.loads(failed.stdout)["resume"] == point
-    assert (point == "200") == (partitions == 1)
+    assert point.startswith("200-") == (partitions == 1)
     again = await shell(f"{KEYED} --resume {point}", csv_of(wrong))
     assert again.code == 1
     assert (await shell(f"{KEYED} --resume {point_in(again.stderr)}", csv_of(ROWS))).code == 0
@@ -146,7 +146,7 @@ async def test_invalid_line_stops_at_a_point(client, shell, monkeypatch) -> None
     lines = [b'{"id": %d}' % number for number in range(50)]
     failed = await shell("produce orders --key-field id", b"\n\n".join([*lines[:40], b"{"]))
     point = point_in(failed.stderr)
-    assert (failed.code, int(point)) == (1, len(await stored_lines(client)))
+    assert (failed.code, int(point.partition("-")[0])) == (1, len(await stored_lines(client)))
     await shell(f"produce orders --key-field id --resume {point}", b"\n\n".join(lines))
     assert await stored_lines(client) == lines
 
@@ -161,6 +161,54 @@ async def test_other_input_is_refused(client, shell, lose_answer) -> None:
     assert (await shell("produce orders --resume 41", LINES)).code == 1
     assert (await shell(line, LINES)).code == 0
     assert await stored_lines(client) == LINES.split()
+
+
+@pytest.mark.parametrize("partitions", [1, 3])
+async def test_changed_rows_and_options_are_refused(client, shell, partitions: int) -> None:
+    for name in "orders", "other":
+        await client.create_stream(name, {"max.message.bytes": 200}, partitions=partitions)
+    failed = await shell(KEYED, csv_of([*ROWS[:205], (ROWS[205][0], "x" * 300), *ROWS[206:]]))
+    line, stored = f"{KEYED} --resume {point_in(failed.stderr)}", await stored_rows(client)
+    for words, rows in [
+        (line, [("c0", "new"), *ROWS]),
+        (line, [*ROWS[1:], ROWS[0]]),
+        (line, sorted(ROWS)),
+        (line.replace("customer", "item"), ROWS),
+        (line.replace("orders", "other"), ROWS),
+    ]:
+        done = await shell(words, csv_of(rows))
+        assert (done.code, "differ from those" in done.stderr) == (1, True), done.stderr
+    assert (await stored_rows(client), await client.read("other")) == (stored, [])
+    assert (await shell(line, csv_of(ROWS))).code == 0
+    assert by_key(await stored_rows(client)) == by_key(ROWS)
+
+
+async def test_refused_row_that_gets_another_key_is_not_skipped(client, shell) -> None:
+    await client.create_stream("orders", {"max.message.bytes": 200}, partitions=3)
+    home = await client.partition("orders", "c0")
+    other, *_ = [key for key, _ in ROWS[:11] if await client.partition("orders", key) != home]
+    failed = await shell(KEYED, csv_of([*ROWS[:205], ("c0", "x" * 300), *ROWS[205:]]))
+    line, corrected = f"{KEYED} --resume {point_in(failed.stderr)}", (other, "x")
+    refused = await shell(line, csv_of([*ROWS[:205], corrected, *ROWS[205:]]))
+    assert (refused.code, "to the end of the input" in refused.stderr) == (1, True)
+    assert (await shell(line, csv_of([*ROWS, corrected]))).code == 0
+    assert by_key(await stored_rows(client)) == by_key([*ROWS, corrected])
+
+
+async def test_short_input_leaves_a_point_for_unknown_outcomes(client, shell, lose_answer) -> None:
+    await client.create_stream("orders", {"max.message.bytes": 200}, partitions=3)
+    rows = [("c0", "x" * 300), *(row for row in ROWS if row[0] != "c0")]
+    line = f"{KEYED} --resume {point_in((await shell(KEYED, csv_of(rows))).stderr)}"
+    rows[0] = "c0", "x"
+    lose_answer(0, is_stored=True)
+    short = await shell(line, csv_of(rows[:1]))
+    assert (await shell(f"{KEYED} --resume {point_in(short.stderr)}", csv_of(rows))).code == 0
+    assert by_key(await stored_rows(client)) == by_key(rows)
+
+
+async def test_number_skips_any_records(client, shell) -> None:
+    assert (await shell("produce orders --create --resume 38", LINES)).code == 0
+    assert await stored_lines(client) == [b"38", b"39"]
 
 
 async def test_point_of_a_topic_needs_its_partitions(client, shell) -> None:
@@ -199,7 +247,7 @@ async def test_sigterm_does_not_wait_out_an_outage(node: ScriptedNode) -> None:
     assert node.values == [b"a", b"b"]
 
 
-@pytest.mark.parametrize("text", ["", "-1", "²", "row 7", "eJybxDABAAHKASM", "eJw"])
+@pytest.mark.parametrize("text", ["", "-1", "²", "row 7", "7-1a2b", "eJybxDABAAHKASM", "eJw"])
 def test_invalid_point_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="expected a number"):
         parse_resume_point(text)
