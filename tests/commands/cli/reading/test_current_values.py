@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import tracemalloc
+from collections.abc import Iterator
 from random import Random
 
 import pytest
@@ -13,6 +15,7 @@ from cute_logger.commands.current import newest_records
 from cute_logger.commands.current.newest_records import NewestRecords
 from cute_logger.commands.current.reading import CommitReader
 from cute_logger.common.headers import to_mapping
+from cute_logger.testing.cluster import ProcessCluster
 from support.seeds import seeds
 from support.waiting import until
 
@@ -20,6 +23,18 @@ pytestmark = pytest.mark.slow
 
 NOON = 1_769_860_800_000
 COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
+
+
+@pytest.fixture(scope="module")
+def real_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    """A node that compacts without a long wait."""
+    node = ProcessCluster(tmp_path_factory.mktemp("node"), 1, ("--compaction-period", "100ms"))
+    node.start()
+    try:
+        asyncio.run(node.leader())
+        yield node
+    finally:
+        node.stop()
 
 
 @pytest.fixture
