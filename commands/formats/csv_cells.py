@@ -79,8 +79,8 @@ def _spreadsheet_number(text: str) -> str:
 
 
 def _spreadsheet_text(text: str) -> str:
-    if text[-1:].isalpha() and text[0].isalpha() and text.isprintable():  # the usual case
-        return quoted(text)
+    if text[:1].isalpha() and text.isprintable():  # the usual case
+        return quoted("'" + text if _GUESSED_DATE.fullmatch(text) else text)
     if (found := _NUMBER.fullmatch(text)) and found[3] is None:
         return _spreadsheet_number(text)
     if not text.isprintable():  # Gnumeric refuses a file with control characters
