@@ -14,8 +14,12 @@ pytestmark = pytest.mark.pages
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md")), *sorted(ROOT.glob("deploy/*.md"))]
-QUERY_ENGINES_PAGES = (ROOT / "docs/history.md", ROOT / "docs/reference/history.md")
-"""Most of their examples use only other products' APIs; `test_history_page.py` runs them."""
+QUERY_ENGINES_PAGES = (
+    ROOT / "docs/history.md",
+    ROOT / "docs/reference/history.md",
+    ROOT / "docs/reference/exports.md",
+)
+"""Most of their examples use only other products' APIs; the tests of those pages run them."""
 EXAMPLE = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
 IMPORT = re.compile(r"^( *)(from|import) (\w+)", re.MULTILINE)
