@@ -275,8 +275,8 @@ def _extent_text(stream: StreamExtent | None) -> str | None:
 def print_recovery(done: Recovery, others: Sequence[str]) -> None:
     """Print the new cluster's contents and the next steps."""
     print(f"{done.node} is the new cluster {done.new_cluster_id}")
-    for name, stream in done.streams.items():
-        partition = _partition_text(name, done.streams)
+    kept = {_partition_text(name, done.streams): stream for name, stream in done.streams.items()}
+    for partition, stream in sorted(kept.items()):
         print(f"kept {partition}: {_extent_text(stream)}{_until_text(stream)}")
     print("changes acknowledged after that point are lost")
     print(f"this recovery is recorded in the stream {EVENTS}")

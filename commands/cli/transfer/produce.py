@@ -445,6 +445,7 @@ async def _send_until_stopped(
         tally.stop_at(run.point)
     elif signals.number is not None:
         tally.stop_at(run.point)
+        tally.is_complete = run.has_read_all
         raise click.exceptions.Exit(128 + signals.number)
 
 

@@ -62,6 +62,8 @@ class BatchedRun:
         self._tally = tally
         self._start = plan.start
         """The point at which the present route was taken."""
+        self.has_read_all = False
+        """Whether the input has ended before any signal or failure."""
         self._route: Route | None = None
         self._resumed: dict[str, ResumedPartition] = {}
         self._producers: dict[str, BatchingProducer] = {}
@@ -128,6 +130,7 @@ class BatchedRun:
                 return
             if portion is None:
                 self._check_end()
+                self.has_read_all = True
                 return
             await self._send_portion(portion)
             count_more(len(portion.records), portion.size)

@@ -79,12 +79,14 @@ class ResumePoint(msgspec.Struct, array_like=True, frozen=True):
 
     def advice(self, unit: str) -> str:
         """Return what is stored and how to go on. `unit` is the input's word for a record."""
-        which = "each partition's share" if len(self.partitions) > 1 else "the input"
+        which = "from the start of the input"
+        if len(self.partitions) > 1:
+            which = "in total, from the start of each partition's share"
         others = "no others"
         if self.unsettled_count:
             others = f"perhaps some of the next {self.unsettled_count}"
         return (
-            f"stored {count_text(self.stored_count, unit)} from the start of {which}, and {others}."
+            f"stored {count_text(self.stored_count, unit)} {which}, and {others}."
             " To store the rest without duplicates, run the same command on the same input with"
             f" --resume {self.text}"
         )

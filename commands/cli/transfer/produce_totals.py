@@ -36,6 +36,8 @@ class ProduceTotals:
     """The first failure; an unknown outcome takes precedence over a refusal."""
     point: ResumePoint | None = None
     """The point at which the run has stopped early, if it can be resumed there."""
+    is_complete: bool = False
+    """Whether a run that a signal has stopped has stored all records nonetheless."""
     _waiting: deque[tuple[str, int, asyncio.Future[list[int]]]] = field(default_factory=deque)
 
     @property
@@ -124,5 +126,7 @@ class ProduceTotals:
 
     def print_resume_advice(self, unit: str) -> None:
         """Say how to go on after an early stop. `unit` is the input's word for a record."""
-        if self.point is not None:
+        if self.is_complete:
+            print_note("the whole input is stored")
+        elif self.point is not None:
             print_note(self.point.advice(unit))

@@ -11,6 +11,7 @@ from collections import defaultdict
 import pytest
 
 from cute_logger.client import AsyncClient, OutcomeUnknown
+from cute_logger.commands.cli.transfer.produce_batches import BatchedRun
 from cute_logger.commands.cli.transfer.produce_resume import (
     PartitionPoint,
     ResumePoint,
@@ -93,13 +94,22 @@ async def test_signal_leaves_a_prefix_of_a_topic(client, shell, url, number) -> 
     assert by_key(await stored_rows(client)) == by_key(ROWS)
 
 
+async def test_signal_after_the_last_line_advises_no_resumption(client, shell, monkeypatch) -> None:
+    await client.create_stream("orders")
+    monkeypatch.setattr(BatchedRun, "_check_end", lambda _: signal.raise_signal(signal.SIGINT))
+    done = await shell("produce orders", LINES)
+    assert (done.code, done.stderr) == (130, "cute: the whole input is stored\n")
+    assert await stored_lines(client) == LINES.split()
+
+
 @pytest.mark.parametrize("partitions", [1, 3])
 async def test_nothing_follows_a_refused_row_until_it_is_corrected(client, shell, partitions):
     await client.create_stream("orders", {"max.message.bytes": 200}, partitions=partitions)
     wrong = [*ROWS[:205], (ROWS[205][0], "x" * 300), *ROWS[206:]]
     failed = await shell(f"{KEYED} --json", csv_of(wrong))
     assert failed.code == 1
-    assert f"stored {len(await stored_rows(client))} rows from the start" in failed.stderr
+    assert f"stored {len(await stored_rows(client))} rows" in failed.stderr
+    assert ("in total, from the start of each" in failed.stderr) == (partitions > 1)
     point = point_in(failed.stderr)
     assert json.loads(failed.stdout)["resume"] == point
     assert point.startswith("200-") == (partitions == 1)
