@@ -218,3 +218,17 @@ async def test_upgrade_and_rollback_with_a_root_token_and_no_tls(tmp_path: Path)
         assert await nodes.values("n2", ROOT) == [b"secret"]
         await nodes.halt("n2")
         await nodes.expect_refusal_to_run("n2")
+
+
+async def test_last_node_of_an_upgrade_never_serves_without_its_token(tmp_path: Path) -> None:
+    async with running(tmp_path, ROOT, is_old=True) as nodes:
+        for name in "n1", "n2":
+            await nodes.restart(name, ROOT)
+        await nodes.halt("n3")
+        async with AsyncClient(nodes.urls, token=ROOT) as log, asyncio.timeout(DEADLINE_S):
+            while (await log.cluster()).feature_level < 10:  # its connection raises the level
+                if nodes.processes["n3"].poll() is not None:
+                    nodes.launch("n3")
+                await asyncio.sleep(0.1)
+        assert await nodes.exit_code("n3") == 2
+        await nodes.expect_refusal_to_run("n3")  # as a service manager would restart it

@@ -3,7 +3,8 @@
 Such a node would serve everybody. So the leader records when all members have a root token, and
 from then on a node without one stops before it serves:
 
-    OPEN      becomes REQUIRED once no member is known to lack a root token
+    OPEN      becomes REQUIRED once no member is known to lack a root token, or with the rise to
+              feature level 10 if tokens were in use before it
     REQUIRED  becomes WAIVED only by an administrator's command
     WAIVED    becomes OPEN once no member is known to have a root token
 
@@ -82,6 +83,20 @@ class TokenGuard:
             return None
         do_all_agree = all(has == self.has_root_token for _, has in self._known_members())
         return after if do_all_agree else None
+
+    def is_required_with(self, level: int) -> bool:
+        """Return whether the entry that raises an existing cluster to `level` must require tokens.
+
+        The evidence from below level 10 ends there. And the node whose upgrade lets the level rise
+        may be one that has lost its root token, so that the members never agree.
+        """
+        machine = self._machine
+        if machine.cluster_id is None or not machine.feature_level < levels.TOKEN_MODES <= level:
+            return False
+        have_token = [has for _, has in self._known_members()]
+        return 2 * sum(have_token) > len(have_token) or (
+            any(have_token) and AUDIT in machine.streams
+        )
 
     @property
     def is_exposed(self) -> bool:
