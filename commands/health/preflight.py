@@ -21,10 +21,12 @@ from cute_logger.node.config import ConfigError, NodeConfig
 from cute_logger.node.config_sources import non_default_settings
 from cute_logger.node.requests.admission.access import root_tokens
 from cute_logger.node.requests.admission.certificates import load_certificates
-from cute_logger.storage.errors import FolderLocked
+from cute_logger.replication.engine.recovery.token_guard import RootTokenMissing, needs_root_token
+from cute_logger.storage.errors import FolderLocked, StorageError
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import LOCK_NAME
 from cute_logger.storage.folder.spare_inodes import SpareInodes
+from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 
 from ..platforms.machine import is_clock_synchronized
 
@@ -121,8 +123,18 @@ def _check_root_token(config: NodeConfig) -> Iterator[tuple[int, str]]:
     try:
         if tokens := root_tokens(config):
             yield OK, f"root_token_file: has {'a token' if len(tokens) == 1 else 'two tokens'}"
+        elif _requires_tokens(config.data):
+            yield FAILED, str(RootTokenMissing())
     except ConfigError as error:
         yield FAILED, str(error)
+
+
+def _requires_tokens(data: str) -> bool:
+    try:
+        with StoppedFolder.open(data) as folder:
+            return needs_root_token(folder)
+    except StorageError, OSError:
+        return False  # the folder is new or in use, or damaged and so fetched again
 
 
 def _check_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:

@@ -232,3 +232,26 @@ async def test_last_node_of_an_upgrade_never_serves_without_its_token(tmp_path: 
                 await asyncio.sleep(0.1)
         assert await nodes.exit_code("n3") == 2
         await nodes.expect_refusal_to_run("n3")  # as a service manager would restart it
+
+
+async def test_check_finds_data_that_requires_tokens(tmp_path: Path) -> None:
+    async def check() -> tuple[int, bool]:
+        data, members = nodes.data_of("n1"), f"n1=127.0.0.1:{nodes.raft['n1']}"
+        settings = (
+            f"--data={data}",
+            f"--cluster={members}",
+            f"--http=127.0.0.1:{nodes.http['n1']}",
+        )
+        done = await cute_here("node", "--check", "--id=n1", *settings)
+        return done.code == 2, REQUIRES_TOKENS in done.stdout.decode()
+
+    async with running(tmp_path, ROOT, count=1) as nodes:
+        nodes.kill()  # only its log requires tokens
+        assert await check() == (True, True)
+        await nodes.restart("n1", ROOT)
+        await nodes.halt("n1")  # now its checkpoint does
+        assert await check() == (True, True)
+        await nodes.restart("n1", ROOT)
+        assert (await nodes.cute("token", "off")).code == 0
+        nodes.kill()
+        assert await check() == (False, False)

@@ -19,6 +19,7 @@ from typing import Final
 
 from ....common.root_keys import RootKeys
 from ....storage.errors import StorageError
+from ....storage.inspection.stopped_folder import StoppedFolder
 from ... import levels
 from ...raft.messages import Hello
 from ...raft.upstream import COMMAND
@@ -26,6 +27,7 @@ from ...state.commands import SetTokenMode, decode_commands
 from ...state.machine import StateMachine
 from ...state.sections import LEVEL_TAG, StreamRow, decode_section, level_in, tag_of
 from ...state.tokens import AUDIT, TokenMode, TokenModeRow
+from ...streams.inspection.survey import last_state
 from .startup import Recovered
 
 _SCAN_BYTES: Final = 1 << 20
@@ -142,6 +144,14 @@ def require_tokens(recovered: Recovered) -> None:
         recovered.machine.tokens.mode = TokenMode.REQUIRED
     else:
         recovered.folder.mark_protected()
+
+
+def needs_root_token(folder: StoppedFolder) -> bool:
+    """Return whether the folder's data requires tokens. Blocks; raises StorageError, OSError."""
+    machine = last_state(folder, [])
+    if machine.feature_level >= levels.TOKEN_MODES:
+        return machine.tokens.mode is TokenMode.REQUIRED
+    return folder.mark is not None and folder.mark.was_protected is True
 
 
 def check_at_startup(recovered: Recovered, keys: RootKeys) -> None:

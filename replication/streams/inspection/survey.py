@@ -63,14 +63,8 @@ def survey(folder: StoppedFolder) -> Survey:
 
     Blocks, and holds the WAL entries after the checkpoint in memory.
     """
-    machine = StateMachine(BatchCache(0), 0)
     damages = [str(finding.reason) for finding in folder.findings if finding.is_damage]
-    path = checkpoint.path_in(folder.path)
-    if folder.files.exists(path):
-        snapshot.restore(checkpoint.read(folder.files, path), machine)
-    for entry in log_after_checkpoint(folder, machine.applied_index, damages):
-        replay(machine, entry)
-        machine.backlog.take_unwritten()
+    machine = last_state(folder, damages)
     members = machine.members.members if machine.members is not None else ()
     return Survey(
         folder.path,
@@ -85,6 +79,21 @@ def survey(folder: StoppedFolder) -> Survey:
         [member.id for member in members if member.is_voter],
         machine.backlog.unwritten_bytes,
     )
+
+
+def last_state(folder: StoppedFolder, damages: list[str]) -> StateMachine:
+    """Return the state at the end of the log, and add the log's damage to `damages`.
+
+    Blocks; raises StorageError, OSError.
+    """
+    machine = StateMachine(BatchCache(0), 0)
+    path = checkpoint.path_in(folder.path)
+    if folder.files.exists(path):
+        snapshot.restore(checkpoint.read(folder.files, path), machine)
+    for entry in log_after_checkpoint(folder, machine.applied_index, damages):
+        replay(machine, entry)
+        machine.backlog.take_unwritten()
+    return machine
 
 
 def extents(machine: StateMachine, given_up: GivenUp | None = None) -> dict[str, StreamExtent]:
