@@ -15,6 +15,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 from typing import Annotated, NamedTuple, cast
 
@@ -34,7 +35,7 @@ from .catalog import (
     time_text,
     write_with_digest,
 )
-from .location import BackupLocation, read_ahead
+from .location import BackupLocation, BrokenDownload, read_ahead
 from .piece_index import PieceFile, PieceIndex
 from .progress import Progress
 
@@ -256,17 +257,27 @@ class Archive:
                 return self.read(file)
         return None
 
-    def _read_or_error(self, file: PieceFile) -> tuple[PieceFile, bytes | BadBackup]:
+    def _read_or_error(
+        self, file: PieceFile, *, skips_broken: bool
+    ) -> tuple[PieceFile, bytes | BadBackup]:
         try:
             return file, read_checked(self.location, file.name)
         except BadBackup as error:
             return file, error
+        except BrokenDownload as error:
+            if not skips_broken:
+                raise
+            return file, BadBackup(str(error))
 
     def read_all(
-        self, files: Iterable[PieceFile]
+        self, files: Iterable[PieceFile], *, skips_broken: bool = False
     ) -> Iterator[tuple[PieceFile, ArchivePiece | BadBackup]]:
-        """Yield each piece or its damage. Only bytes are read ahead: decoded entries are larger."""
-        for file, data in read_ahead(self._read_or_error, files, attrgetter("size")):
+        """Yield each piece or its damage. Only bytes are read ahead: decoded entries are larger.
+
+        A download that breaks off raises BrokenDownload, or with `skips_broken` yields why.
+        """
+        read = partial(self._read_or_error, skips_broken=skips_broken)
+        for file, data in read_ahead(read, files, attrgetter("size")):
             try:
                 yield file, data if isinstance(data, BadBackup) else self._decode(file, data)
             except BadBackup as error:

@@ -32,7 +32,7 @@ from .catalog import (
     read_sections,
 )
 from .fallback import locate_backup
-from .location import BackupLocation
+from .location import BackupLocation, BrokenDownload
 from .progress import Progress
 from .replaying import commands_in
 
@@ -104,14 +104,17 @@ class Revocations:
             try:
                 backup = load_manifest(history.location, file.name)
                 self._apply_backup(history.location, backup)
-            except BadBackup as error:
+            except (BadBackup, BrokenDownload) as error:
                 self._failures.append(str(error))
                 continue
             return file.raft_index
         return index
 
     def _apply_backup(self, location: BackupLocation, backup: Backup) -> None:
-        """Adopt a later backup's need for tokens, and its revocations. Raises BadBackup."""
+        """Adopt a later backup's need for tokens, and its revocations.
+
+        Raises BadBackup, BrokenDownload.
+        """
         if not self.requires_tokens:
             with checkpoint_errors(location, backup):
                 self.requires_tokens = is_protected_checkpoint(read_sections(location, backup))
@@ -126,7 +129,7 @@ class Revocations:
         if not files:
             return
         self._progress.restart("checking tokens", sum(each.size for each in files))
-        for file, piece in history.read_all(files):
+        for file, piece in history.read_all(files, skips_broken=True):
             self._progress.advance(file.size)
             if isinstance(piece, BadBackup):
                 self._failures.append(str(piece))

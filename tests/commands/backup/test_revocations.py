@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import os
+from pathlib import Path
+
 import pytest
 
 from support.data_folders import flip
@@ -133,3 +137,29 @@ async def test_lost_manifest_is_reported_as_possibly_missing_revocations(old: Si
     await old.cute("create")
     old.location.remove(old.archive().backups[-1].name)
     assert MAY_BE_MISSING in await old.restore()
+
+
+@pytest.mark.parametrize("kind", ["backup", "piece"])
+async def test_broken_download_leaves_out_only_that_file(
+    old: Site, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    async with old.following():
+        index = (await old.produce("b")).index
+        later = (await old.produce("c", "d")).index
+        await old.client.revoke_token("leaked")
+    if kind == "backup":
+        await old.cute("create")
+        broken = {old.archive().backups[-1].name}
+    else:
+        broken = {each.name for each in old.archive().pieces if each.first <= later <= each.last}
+    read_bytes = Path.read_bytes
+
+    def disconnect(path: Path) -> bytes:
+        if any(path == old.path / name for name in broken):
+            raise OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN))
+        return read_bytes(path)
+
+    monkeypatch.setattr(Path, "read_bytes", disconnect)
+    monkeypatch.setattr("cute_logger.commands.backup.location.DOWNLOAD_PAUSES_S", ())
+    said = await old.restore(f"--until-index={index}")
+    assert (MAY_BE_MISSING in said, "invalidated since: leaked" in said) == (True, True)
