@@ -33,9 +33,14 @@ class StreamRestore:
         self._run = secrets.token_hex(16)
         self._piece_count = 0
 
-    async def begin(self) -> RestoreProgress:
-        """Take the restore over from any earlier run. Raises StreamExists."""
-        response = await self._request("begin", outline=self._outline)
+    async def begin(self, *, requires_tokens: bool = False) -> RestoreProgress:
+        """Take the restore over from any earlier run. Raises StreamExists.
+
+        With `requires_tokens`, an open cluster refuses with the reason `NO_TOKENS`.
+        """
+        response = await self._request(
+            "begin", outline=self._outline, requires_tokens=requires_tokens
+        )
         return msgspec.convert(response, RestoreProgress)
 
     async def stage(self, pieces: Iterator[Piece]) -> None:

@@ -72,6 +72,8 @@ class StreamPlan:
     """True for `NAME@0`: backups have it under its topic's name, and the others are left out."""
     may_lack_commits: bool = False
     """True if the source is a backup from before the wanted moment; commits leave no trace."""
+    allows_open_cluster: bool = False
+    """True if data that required tokens may go to a cluster without them."""
 
     def target_of(self, name: str) -> str:
         return self.new_name.replace("*", name)
@@ -87,6 +89,7 @@ async def plan_stream_restore(
     new_name: str | None = None,
     until: RestorePoint | None = None,
     use_archive: bool = True,
+    even_if_open: bool = False,
 ) -> StreamPlan:
     """Plan the restore of a stream, or of those that match a pattern. Changes nothing.
 
@@ -105,6 +108,8 @@ async def plan_stream_restore(
     ]
     plan = StreamPlan(new_name or "*", {each.id for each in found if each.id})
     plan.is_first_partition = given != streams
+    # If the data's own cluster is open, its administrator has turned tokens off.
+    plan.allows_open_cluster = even_if_open or (await client.cluster()).cluster_id == cluster_id
     planner = _Planner(client, streams, until, found, plan, progress)
     newest = Archive(location, cluster_id)
     plan.warnings += filter(None, [newest.describe_lost_history()])

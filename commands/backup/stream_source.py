@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from cute_logger.replication import levels
 from cute_logger.replication.engine.recovery.offline_replay import update_files
 from cute_logger.replication.engine.recovery.startup import Recovered
+from cute_logger.replication.engine.recovery.token_guard import has_protected_data
 from cute_logger.replication.model.partitions import partitions_of
 from cute_logger.replication.state.added_partitions import Addition
 from cute_logger.replication.state.commands import DeleteStream, TrimStream
@@ -96,6 +97,8 @@ class SavedStream(NamedTuple):
     timestamp: int
     addition: Addition | None
     """The last addition of partitions, if there was one."""
+    is_protected: bool
+    """True if that state required tokens."""
 
     @property
     def stream(self) -> Stream:
@@ -115,7 +118,8 @@ def _saved_stream(
         _saved_partition(machine, machine.streams[each], batches, below.get(each))
         for each in partitions_of(machine.streams, name)
     ]
-    return SavedStream(partitions, label, timestamp, machine.additions.get(name))
+    addition = machine.additions.get(name)
+    return SavedStream(partitions, label, timestamp, addition, has_protected_data(machine))
 
 
 def _saved_partition(

@@ -17,6 +17,8 @@ from .partitions import PARTITIONS_MAX
 SPAN_MAX: Final = 2**31 - 1
 """Most offsets that one batch covers."""
 BATCH_RECORDS_MAX: Final = 10_000
+NO_TOKENS: Final = "no_tokens"
+"""The `reason` with which a node without a root token refuses to restore protected data."""
 PIECE_ROWS_MAX: Final = 10_000
 """Most batches, keys, positions, jobs and marks in one piece together."""
 

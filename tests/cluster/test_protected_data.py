@@ -255,3 +255,24 @@ async def test_check_finds_data_that_requires_tokens(tmp_path: Path) -> None:
         assert (await nodes.cute("token", "off")).code == 0
         nodes.kill()
         assert await check() == (False, False)
+
+
+async def test_protected_stream_is_restored_into_an_open_cluster_only_on_request(
+    tmp_path: Path,
+) -> None:
+    (other := tmp_path / "other").mkdir()
+    restore = ("backup", "restore-stream", tmp_path / "backups", "salaries")
+    async with running(tmp_path, ROOT, count=1) as source, running(other, count=1) as target:
+        assert (await source.cute("backup", "create", tmp_path / "backups")).code == 0
+        refused = await target.cute(*restore, "--as=copy")
+        assert (refused.code, "--even-if-open" in refused.stderr) == (1, True), refused.stderr
+        assert b"copy" not in (await target.cute("stream", "ls")).stdout
+        assert (await target.cute(*restore, "--as=copy", "--even-if-open")).code == 0
+
+        await target.restart("n1", ROOT)
+        assert (await target.cute(*restore, "--as=guarded")).code == 0
+
+        assert (await source.cute("token", "off")).code == 0
+        await source.restart("n1")
+        assert (await source.cute("stream", "rm", "salaries", "--yes")).code == 0
+        assert (await source.cute(*restore)).code == 0

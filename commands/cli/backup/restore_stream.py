@@ -55,6 +55,11 @@ if TYPE_CHECKING:
     is_flag=True,
     help="Restore even if groups on a pattern then get the records again.",
 )
+@click.option(
+    "--even-if-open",
+    is_flag=True,
+    help="Restore another cluster's data that required tokens, even if this cluster has none.",
+)
 @owner_option
 @server_option
 @json_option
@@ -66,6 +71,7 @@ async def restore_stream(
     until: RestorePoint | None,
     no_archive: bool,
     even_if_repeated: bool,
+    even_if_open: bool,
     cluster_id: str | None,
     server: str | None,
     as_json: bool,
@@ -104,6 +110,7 @@ async def restore_stream(
                     new_name=target,
                     until=until,
                     use_archive=not no_archive,
+                    even_if_open=even_if_open,
                 )
             except InvalidChoice as error:
                 raise click.UsageError(str(error)) from None

@@ -10,6 +10,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from cute_logger.replication.model.restores import (
+    NO_TOKENS,
     PIECE_ROWS_MAX,
     Label,
     Piece,
@@ -41,6 +42,8 @@ class RunBody(msgspec.Struct, forbid_unknown_fields=True):
 class BeginBody(RunBody):
     outline: StreamOutline
     """The saved stream without its records, keys and groups."""
+    requires_tokens: bool = False
+    """If true, a node without a root token refuses the restore, with the `reason` `no_tokens`."""
 
 
 class PieceBody(RunBody):
@@ -69,6 +72,8 @@ async def begin_restore(request: Request, query: WriteQuery, body: BeginBody) ->
     restore that gets no piece for an hour is discarded. Requires feature level 10.
     """
     name, outline = _checked_stream(body), body.outline
+    if body.requires_tokens and request.context.access.is_open:
+        raise invalid("requires_tokens", "this node has no root token", reason=NO_TOKENS)
     for partition in outline.partitions:
         for index in partition.indexes:
             _check_index(index)
