@@ -15,7 +15,7 @@ import pytest
 from cute_logger.client import AsyncClient, Unauthenticated
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import command_of
-from support.command import cute_here
+from support.command import cute, cute_here
 from support.releases import BY_VERSION, NEWEST
 from support.waiting import DEADLINE_S, until
 
@@ -242,7 +242,7 @@ async def test_check_finds_data_that_requires_tokens(tmp_path: Path) -> None:
             f"--cluster={members}",
             f"--http=127.0.0.1:{nodes.http['n1']}",
         )
-        done = await cute_here("node", "--check", "--id=n1", *settings)
+        done = await cute("node", "--check", "--id=n1", *settings)
         return done.code == 2, REQUIRES_TOKENS in done.stdout.decode()
 
     async with running(tmp_path, ROOT, count=1) as nodes:
