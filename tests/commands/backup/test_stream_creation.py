@@ -117,7 +117,7 @@ async def test_immutable_stream_is_restored_and_its_copy_can_be_deleted(
     other = await start_node(data=str(tmp_path / "other"))
     await other.until(lambda: other.replica._engine.machine.feature_level >= levels.FIRST_SETTINGS)
     async with AsyncClient(other.config.http_url) as client:
-        await replace(site, node=other, client=client).restore()
+        await replace(site, node=other, client=client).restore("--even-if-open")
         assert (await client.create_stream("orders", first)).config == config
 
 
