@@ -3,7 +3,8 @@
 Such a node would serve everybody. So the leader records when all members have a root token, and
 from then on a node without one stops before it serves:
 
-    OPEN      becomes REQUIRED once no member is known to lack a root token
+    OPEN      becomes REQUIRED once no member is known to lack a root token, or with the rise to
+              feature level 10 if tokens were in use before it
     REQUIRED  becomes WAIVED only by an administrator's command
     WAIVED    becomes OPEN once no member is known to have a root token
 
@@ -18,6 +19,7 @@ from typing import Final
 
 from ....common.root_keys import RootKeys
 from ....storage.errors import StorageError
+from ....storage.inspection.stopped_folder import StoppedFolder
 from ... import levels
 from ...raft.messages import Hello
 from ...raft.upstream import COMMAND
@@ -25,6 +27,7 @@ from ...state.commands import SetTokenMode, decode_commands
 from ...state.machine import StateMachine
 from ...state.sections import LEVEL_TAG, StreamRow, decode_section, level_in, tag_of
 from ...state.tokens import AUDIT, TokenMode, TokenModeRow
+from ...streams.inspection.survey import last_state
 from .startup import Recovered
 
 _SCAN_BYTES: Final = 1 << 20
@@ -83,6 +86,20 @@ class TokenGuard:
         do_all_agree = all(has == self.has_root_token for _, has in self._known_members())
         return after if do_all_agree else None
 
+    def is_required_with(self, level: int) -> bool:
+        """Return whether the entry that raises an existing cluster to `level` must require tokens.
+
+        The evidence from below level 10 ends there. And the node whose upgrade lets the level rise
+        may be one that has lost its root token, so that the members never agree.
+        """
+        machine = self._machine
+        if machine.cluster_id is None or not machine.feature_level < levels.TOKEN_MODES <= level:
+            return False
+        have_token = [has for _, has in self._known_members()]
+        return 2 * sum(have_token) > len(have_token) or (
+            any(have_token) and AUDIT in machine.streams
+        )
+
     @property
     def is_exposed(self) -> bool:
         """True if this node has no root token, and its applied state requires tokens."""
@@ -127,6 +144,14 @@ def require_tokens(recovered: Recovered) -> None:
         recovered.machine.tokens.mode = TokenMode.REQUIRED
     else:
         recovered.folder.mark_protected()
+
+
+def needs_root_token(folder: StoppedFolder) -> bool:
+    """Return whether the folder's data requires tokens. Blocks; raises StorageError, OSError."""
+    machine = last_state(folder, [])
+    if machine.feature_level >= levels.TOKEN_MODES:
+        return machine.tokens.mode is TokenMode.REQUIRED
+    return folder.mark is not None and folder.mark.was_protected is True
 
 
 def check_at_startup(recovered: Recovered, keys: RootKeys) -> None:
