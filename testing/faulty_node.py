@@ -43,7 +43,8 @@ with quick_imports():
     from ..replication import replica
     from ..replication.raft.messages import Hello, Message, encode_frame
     from ..replication.state.commands import DeleteStream
-    from ..replication.state.machine import StateMachine
+    from ..replication.state.handlers import streams as stream_handlers
+    from ..replication.state.replicated_state import ReplicatedState
     from ..replication.state.settings import IMMUTABLE
     from ..replication.transport import peers
     from ..replication.transport.links import SEND_BUFFER_BYTES_MAX, Outbound
@@ -54,7 +55,7 @@ CONNECT_S: Final = 1.0
 """The time for which a node tries to connect to the leader before it gives up."""
 RECHECK_S: Final = 0.1
 _true_time_ns: Final = time.time_ns
-_true_delete_stream: Final = StateMachine._delete_stream
+_true_delete_stream: Final = stream_handlers.delete_stream
 _true_write_at: Final = filesystem.OsFile.write_at
 _orders: Final = open(0, "rb", buffering=0, closefd=False)  # noqa: SIM115  # standard input
 """Unbuffered stdin: a thread would still hold a buffer's lock when the process exits."""
@@ -210,18 +211,18 @@ def _write_at(*args: Any) -> None:
     _true_write_at(*args)
 
 
-def _delete_stream(machine: StateMachine, command: DeleteStream, index: int, term: int) -> object:
+def _delete_stream(state: ReplicatedState, command: DeleteStream, index: int, term: int) -> object:
     """Delete a stream, even an immutable one while the stream `CLEARING` exists.
 
     That switch is replicated state, so a node that replays its log decides the same again. Its own
     deletion drops the idempotency keys of all transactions.
     """
     if command.name == CLEARING:
-        for table in machine.transaction_tables:
+        for table in state.transaction_tables:
             table.drop_oldest(table.count)
-    if CLEARING in machine.streams and (stream := machine.streams.get(command.name)):
+    if CLEARING in state.streams and (stream := state.streams.get(command.name)):
         stream.config = {**stream.config, IMMUTABLE: False}
-    return _true_delete_stream(machine, command, index, term)
+    return _true_delete_stream(state, command, index, term)
 
 
 def install_hooks() -> None:
@@ -235,7 +236,7 @@ def install_hooks() -> None:
         (peers, "Outbound", FaultyOutbound),
         (replica, "Peers", FaultyPeers),
         (app, "Forwarder", FaultyForwarder),
-        (StateMachine, "_delete_stream", _delete_stream),
+        (stream_handlers, "delete_stream", _delete_stream),
         *faulty_requests.hooks(),
         *faulty_reads.hooks(),
     ]

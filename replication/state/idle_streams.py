@@ -20,7 +20,7 @@ from .stream import Stream
 
 
 class State(Protocol):
-    """The parts of `StateMachine` that the rule reads."""
+    """The parts of `ReplicatedState` that the rule reads."""
 
     feature_level: int
     streams: dict[str, Stream]

@@ -1,6 +1,6 @@
 """Pending restores of streams: the hidden parts, until one command publishes them all.
 
-A restore's batches go to staging streams (`machine.py`), at their original offsets. Its idempotency
+A restore's batches go to staging streams (`staging.py`), at their original offsets. Its idempotency
 keys, positions, jobs and marks go to tables of its own, which no request reads.
 
 A name has one pending restore at most, and one *run* of a command owns it. A new run of the same

@@ -12,6 +12,7 @@ from .. import levels
 from ..model.epochs import Epochs
 from ..model.partitions import base_stream_name, partitions_of
 from .commands import AddPartitions, AppendBatch, CreateStream, encode_commands
+from .handlers.streams import extend_topic
 from .idempotency_keys import AppendRecord, body_digest, kafka_digest
 from .machine import StateMachine
 from .sections import KeyRows
@@ -70,8 +71,8 @@ class RollForward:
         if is_linked:
             self._rechained.add(stream_id)
         key = self._key_at(stream_id, batch.base_offset)
-        machine.batch_number = batch.number
-        appended = machine.write(
+        machine.writer.batch_number = batch.number
+        appended = machine.writer.write(
             stream, _append_command(batch, stream.name, key), batch.index, batch.term
         )
         self.extended.add(stream.name)
@@ -147,7 +148,7 @@ class RollForward:
             machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
         elif name in new and machine.streams[whole].id == later[whole].id:
             # Without apply's checks: the old partitions already have their later records.
-            machine.extend_topic(AddPartitions(whole, len(names), batch.timestamp), batch.term)
+            extend_topic(machine, AddPartitions(whole, len(names), batch.timestamp), batch.term)
         else:
             return
         self._created.append(whole)

@@ -9,6 +9,7 @@ import pytest
 from cute_logger.replication.engine import engine as engine_module
 from cute_logger.replication.errors import NoLeader
 from cute_logger.replication.levels import FIRST_LEVEL
+from cute_logger.replication.state.batch_writer import STEP_BACK_MS_MAX
 from cute_logger.replication.state.commands import (
     CreateStream,
     DeleteStream,
@@ -17,7 +18,6 @@ from cute_logger.replication.state.commands import (
     Tick,
     Transact,
 )
-from cute_logger.replication.state.machine import STEP_BACK_MS_MAX
 from support.applied import Applied
 from support.replicas import Cluster, MakeCluster, append_of
 

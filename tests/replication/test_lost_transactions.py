@@ -10,7 +10,6 @@ from cute_logger.replication.errors import Refused
 from cute_logger.replication.levels import PREPARED_TRANSACTIONS
 from cute_logger.replication.model.group_metadata import Committer, GroupMetadata, MemberRow
 from cute_logger.replication.model.lost_transactions import LossReason, LostTransaction
-from cute_logger.replication.state import machine
 from cute_logger.replication.state.commands import (
     AlterStream,
     DeleteStream,
@@ -18,6 +17,7 @@ from cute_logger.replication.state.commands import (
     HoldOffsets,
     PutGroup,
 )
+from cute_logger.replication.state.handlers import producers as producer_handlers
 from cute_logger.replication.state.kafka import losses, open_transactions
 from support.applied import lower
 from support.group_feed import GroupFeed
@@ -152,7 +152,7 @@ def test_repeated_commit_and_empty_transaction_lose_nothing() -> None:
 
 
 def test_last_epoch_of_an_id_is_reported_as_fenced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "KAFKA_EPOCH_MAX", 0)
+    monkeypatch.setattr(producer_handlers, "KAFKA_EPOCH_MAX", 0)
     till = Till(GroupFeed())
     reports = reports_of(till)
     till.send(0)

@@ -191,7 +191,9 @@ def test_replayed_batch_of_a_later_epoch_does_not_duplicate_the_producer() -> No
     producer_id, _ = register(feed, "billing")
     other_names(feed)
     batch = feed.batch(b"x", producer=(producer_id, 5, 0))
-    feed.machine.write(feed.machine.streams["s"], batch, feed.machine.applied_index, feed.term)
+    feed.machine.writer.write(
+        feed.machine.streams["s"], batch, feed.machine.applied_index, feed.term
+    )
     assert feed.copy().machine.producers[producer_id].name == "billing"
 
 

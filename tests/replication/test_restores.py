@@ -21,7 +21,6 @@ from cute_logger.replication.model.restores import (
     SavedQueue,
     StreamOutline,
 )
-from cute_logger.replication.state import machine
 from cute_logger.replication.state.commands import (
     BeginRestore,
     CreateStream,
@@ -30,6 +29,7 @@ from cute_logger.replication.state.commands import (
     PutGroup,
     StagePiece,
 )
+from cute_logger.replication.state.handlers import restores as restore_handlers
 from cute_logger.replication.state.restores import IDLE_MS
 from cute_logger.storage.batches.record import Record, encode_records
 from support.group_feed import GroupFeed, saved
@@ -83,7 +83,7 @@ class Feed(GroupFeed):
 
     def assert_nothing_is_left(self) -> None:
         assert not self.machine.restores.by_name
-        assert not self.machine.needed_staging_ids()
+        assert not self.machine.staging.needed_ids()
         assert self.machine.key_total == Feed().machine.key_total
 
 
@@ -140,7 +140,7 @@ def test_new_run_keeps_the_batches_and_ends_the_old_run(feed: Feed) -> None:
 def test_run_of_another_source_starts_over(feed: Feed) -> None:
     feed.stage_all()
     assert feed.begin("b", replace(OUTLINE, source="other")) == RestoreProgress(False, [5, 0])
-    assert not feed.machine.needed_staging_ids()
+    assert not feed.machine.staging.needed_ids()
 
 
 @pytest.mark.parametrize("end", ["expiry", "discard", "fork"])
@@ -149,7 +149,7 @@ def test_ended_restore_leaves_nothing(feed: Feed, end: str) -> None:
     feed.stage_all()
     feed.now += IDLE_MS - 1
     feed.append(b"x")
-    assert feed.machine.needed_staging_ids()
+    assert feed.machine.staging.needed_ids()
     if end == "expiry":
         feed.now += 1
         feed.append(b"x")
@@ -223,7 +223,7 @@ def test_empty_stream_stays_for_a_kafka_consumer_without_a_commit(
 def test_large_partition_is_staged_in_several_streams(
     feed: Feed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machine, "STAGING_BYTES_MAX", 1)
+    monkeypatch.setattr(restore_handlers, "STAGING_BYTES_MAX", 1)
     feed.stage_all()
     feed.publish()
     references = feed.machine.streams["r"].references

@@ -19,7 +19,7 @@ from cute_logger.replication.errors import (
     TransactionEnded,
 )
 from cute_logger.replication.state import disk_backlog
-from cute_logger.replication.state import machine as machine_module
+from cute_logger.replication.state import staging as staging_module
 from cute_logger.replication.state.commands import (
     AlterStream,
     CompactStream,
@@ -49,7 +49,7 @@ def till(monkeypatch: pytest.MonkeyPatch) -> Till:
     """A producer whose open transaction has three batches for `s` in a staging stream of two
     segments, and one batch for `t`."""
     monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 3_000)
-    monkeypatch.setattr(machine_module, "SEGMENT_BYTES_MAX", 5_000)
+    monkeypatch.setattr(staging_module, "SEGMENT_BYTES_MAX", 5_000)
     made = Till(GroupFeed())
     assert made.send(0, stream="t") is None
     assert [made.send(number * COUNT, *LARGE) for number in range(3)] == [None] * 3

@@ -14,7 +14,7 @@ from cute_logger.replication.errors import OffsetTrimmed
 from cute_logger.replication.model.types import StreamInfo
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.runtime.steps import in_steps
-from cute_logger.replication.state.machine import partition_refusal
+from cute_logger.replication.state.handlers.streams import partition_refusal
 from cute_logger.replication.state.stream import describe
 
 from ...removal_estimates import enables_compaction, estimate, lowered_limits

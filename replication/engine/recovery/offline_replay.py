@@ -35,7 +35,7 @@ def discard_backlog(machine: StateMachine, pending: Collection[PendingRun] = ())
 def match_background_work(machine: StateMachine, pending: Collection[PendingRun]) -> None:
     """Leave the compactions `pending`, as in a node's checkpoint at the same Raft index."""
     machine.backlog.compactions = deque(pending)
-    machine.drop_unused_staging()
+    machine.staging.drop_unused()
 
 
 def update_files(recovered: Recovered) -> None:

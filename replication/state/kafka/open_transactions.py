@@ -5,7 +5,7 @@ of all writes, so no reader sees a partial transaction, and an aborted one leave
 stream.
 
 A transaction keeps up to `MEMORY_BYTES` here, or less while many are open. Beyond that, the batches
-of its largest partitions spill to staging streams (`machine.py`), as do all later batches of those
+of its largest partitions spill to staging streams (`staging.py`), as do all later batches of those
 partitions.
 
 A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not

@@ -18,7 +18,7 @@ from cute_logger.replication.engine.recovery import forced_recovery
 from cute_logger.replication.raft import applying, leading, progress, upstream
 from cute_logger.replication.raft.upstream import Peer
 from cute_logger.replication.runtime import clock, descriptors, mapped_reads, memory
-from cute_logger.replication.state import machine as machine_module
+from cute_logger.replication.state import staging as staging_module
 from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.disk import checkpoints, stream_files
 from cute_logger.replication.streams.snapshots import catchup
@@ -42,7 +42,7 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (descriptors, "TREES_MAX", 2),
     (store_pool, "DEFERRED_BYTES_MAX", 4 << 10),
     (store_pool, "STORE_DEFERRED_BYTES_MAX", 2 << 10),
-    (machine_module, "SEGMENT_BYTES_MAX", 600),
+    (staging_module, "SEGMENT_BYTES_MAX", 600),
     (checkpoints, "STEP_STREAMS", 2),
     (stream_files, "STEP_LOGS", 3),
 ]

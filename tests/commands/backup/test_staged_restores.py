@@ -15,7 +15,7 @@ from cute_logger.client.api.backups import RestoreStep
 from cute_logger.commands.backup import restore_batches, restore_pieces
 from cute_logger.node.config import NodeConfig
 from cute_logger.node.requests.reads import log_pages
-from cute_logger.replication.state import machine
+from cute_logger.replication.state.handlers import restores as restore_handlers
 from support.archives import following, until_archived
 from support.command import cute_here
 from support.restores import before_each_step, interrupted_restore
@@ -79,7 +79,7 @@ def options_of(config: NodeConfig) -> list[str]:
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restore_batches, "BATCH_RECORDS", 2)
     monkeypatch.setattr(restore_pieces, "PIECE_BYTES", 400)
-    monkeypatch.setattr(machine, "STAGING_BYTES_MAX", 600)
+    monkeypatch.setattr(restore_handlers, "STAGING_BYTES_MAX", 600)
 
 
 @pytest.fixture

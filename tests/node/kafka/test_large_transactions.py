@@ -14,7 +14,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from cute_logger.client import AsyncClient
 from cute_logger.replication.engine.recovery.forced_recovery import force
-from cute_logger.replication.state import machine as machine_module
+from cute_logger.replication.state import staging as staging_module
 from cute_logger.replication.state.commands import TrimStream
 from cute_logger.replication.state.kafka import open_transactions
 from cute_logger.replication.streams.compaction import compactor, merging
@@ -90,7 +90,7 @@ class Shop:
 @pytest.fixture
 async def shop(start_node: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
     monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 5_000)
-    monkeypatch.setattr(machine_module, "SEGMENT_BYTES_MAX", 12_000)
+    monkeypatch.setattr(staging_module, "SEGMENT_BYTES_MAX", 12_000)
     monkeypatch.setattr(compactor, "AGAIN_S", 0.02)
     due_reference = compactor.due_reference
     monkeypatch.setattr(compactor, "due_reference", lambda *_: None)

@@ -11,6 +11,7 @@ from cute_logger.replication.api.writes import Writes
 from cute_logger.replication.engine import guards
 from cute_logger.replication.errors import NoLeader
 from cute_logger.replication.state.commands import CreateStream, DeleteStream
+from cute_logger.replication.state.handlers import streams
 from cute_logger.replication.state.idempotency_keys import KeyTable
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.stream import Stream
@@ -70,10 +71,10 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Stream, "alter", alter)
 
 
-@mutation("idempotency keys outlive their stream", "StateMachine._create_stream", OPERATED)
+@mutation("idempotency keys outlive their stream", "streams.create_stream", OPERATED)
 def _(patch: pytest.MonkeyPatch) -> None:
     former: dict[tuple[StateMachine, str], KeyTable] = {}
-    create, delete = StateMachine._create_stream, StateMachine._delete_stream
+    create, delete = streams.create_stream, streams.delete_stream
 
     def delete_stream(self: StateMachine, command: DeleteStream, index: int, term: int) -> Any:
         if command.name in self.streams:

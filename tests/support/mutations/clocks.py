@@ -8,8 +8,8 @@ import pytest
 
 from cute_logger.replication.engine.health.clocks import Clocks
 from cute_logger.replication.state import retention
+from cute_logger.replication.state.batch_writer import BatchWriter
 from cute_logger.replication.state.commands import AppendBatch
-from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.segment_table import Segments
 from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.batches.batch import Batch
@@ -28,15 +28,15 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Clocks, "log_ms", lambda self: self._own_ms())
 
 
-@mutation("a stamp that is ahead ends windows", "StateMachine._build_batch", "clocks")
+@mutation("a stamp that is ahead ends windows", "BatchWriter.build", "clocks")
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = StateMachine._build_batch
+    original = BatchWriter.build
 
-    def write(self: StateMachine, stream: Stream, command: AppendBatch, *where: int) -> Any:
-        self.log_time = max(self.log_time, command.timestamp)
+    def write(self: BatchWriter, stream: Stream, command: AppendBatch, *where: int) -> Any:
+        self._state.log_time = max(self._state.log_time, command.timestamp)
         return original(self, stream, command, *where)
 
-    patch.setattr(StateMachine, "_build_batch", write)
+    patch.setattr(BatchWriter, "build", write)
 
 
 @mutation("a record is as old as its stamp", "Stream.add", "clocks", is_rare=True)

@@ -12,6 +12,7 @@ from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.errors import ConditionFailed, LeaseLost, Refused
 from cute_logger.replication.state.commands import AcquireLease, CommitOffset, Transact
 from cute_logger.replication.state.groups import GroupMeta, GroupTable, Lease
+from cute_logger.replication.state.handlers import transactions
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.packed_keys import EncodedRows
 from cute_logger.replication.state.producers import ProducerTable, TransactionState
@@ -116,15 +117,15 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Reads, "find", lambda self, name, stream_id=None: original(self, name))
 
 
-@mutation("a transaction is done up to what is refused", "StateMachine._transact", CONSUMERS)
+@mutation("a transaction is done up to what is refused", "transactions.transact", CONSUMERS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = StateMachine._transact
+    original = transactions.transact
 
     def transact(self: StateMachine, command: Transact, index: int, term: int) -> Any:
         result = original(self, command, index, term)
         if isinstance(result, Refused) and result.facts.get("part") == "commits":
             for append in command.appends:
-                self.write(self.streams[append.stream], append, index, term)
+                self.writer.write(self.streams[append.stream], append, index, term)
         return result
 
     patch.setitem(StateMachine._HANDLERS, Transact, transact)

@@ -8,6 +8,7 @@ import pytest
 
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import CreateIndex
+from cute_logger.replication.state.handlers import indexes
 from cute_logger.replication.state.index_definitions import IndexDefinition
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.streams.search.search import Search
@@ -37,11 +38,11 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation(
     "an index keeps its number under another definition",
-    "StateMachine._create_index",
+    "indexes.create_index",
     "calm",
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = StateMachine._create_index
+    original = indexes.create_index
 
     def create(self: StateMachine, command: CreateIndex, index: int, term: int) -> Any:
         stream = self.streams.get(command.stream)

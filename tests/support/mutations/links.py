@@ -9,27 +9,29 @@ from msgspec.structs import replace
 
 from cute_logger.replication.state import batch_cache, sections
 from cute_logger.replication.state.kafka.open_transactions import OpenTransactionTable
-from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.segment_table import Segments
+from cute_logger.replication.state.staging import StagingStreams
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.streams.disk import stream_files
 from cute_logger.storage.compaction import planner
 from support.mutations.registry import mutation
 
 
-@mutation("a commit links only the first segment of a side", "StateMachine._add_references", "calm")
+@mutation(
+    "a commit links only the first segment of a side", "StagingStreams.add_references", "calm"
+)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = StateMachine._add_references
+    original = StagingStreams.add_references
 
-    def reference(self: StateMachine, staging_id: int, *rest: Any) -> Any:
-        side = self.staging_streams[staging_id]
+    def reference(self: StagingStreams, staging_id: int, *rest: Any) -> Any:
+        side = self.by_id[staging_id]
         whole, side.segments = side.segments, Segments(side.segments.rows()[:1])
         try:
             return original(self, staging_id, *rest)
         finally:
             side.segments = whole
 
-    patch.setattr(StateMachine, "_add_references", reference)
+    patch.setattr(StagingStreams, "add_references", reference)
 
 
 @mutation("a reader gets a link from memory", "BatchCache.newest", "calm")
@@ -51,19 +53,17 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(planner, "is_reference", lambda batch: False)  # or the scan abandons the pass
 
 
-@mutation(
-    "a side goes before this node has settled it", "StateMachine.needed_staging_ids", "crashes"
-)
+@mutation("a side goes before this node has settled it", "StagingStreams.needed_ids", "crashes")
 def _(patch: pytest.MonkeyPatch) -> None:
-    def needed(self: StateMachine) -> set[int]:
+    def needed(self: StagingStreams) -> set[int]:
         linked = {
             reference.staging_id
-            for stream in self.streams.values()
+            for stream in self._state.streams.values()
             for reference in stream.references
         }
-        return self.open_transactions.staging_ids() | linked
+        return self._state.open_transactions.staging_ids() | linked
 
-    patch.setattr(StateMachine, "needed_staging_ids", needed)
+    patch.setattr(StagingStreams, "needed_ids", needed)
 
 
 @mutation("links are not in the checkpoint", "sections._stream_row", "crashes")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.state import machine
+from cute_logger.replication.state import batch_writer
 from cute_logger.replication.state.global_order.removals import Removals
 from cute_logger.replication.streams.global_order import order, positions
 from cute_logger.replication.streams.global_order.merge import Merge
@@ -28,10 +28,12 @@ ORDER = Mode(
 )
 
 
-@mutation("the batches of an entry are not numbered", "StateMachine._build_batch", ORDER)
+@mutation("the batches of an entry are not numbered", "BatchWriter.build", ORDER)
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = machine.build_batch
-    patch.setattr(machine, "build_batch", lambda *args, number, **rest: original(*args, **rest))
+    original = batch_writer.build_batch
+    patch.setattr(
+        batch_writer, "build_batch", lambda *args, number, **rest: original(*args, **rest)
+    )
 
 
 @mutation("compaction moves records in the order", "BatchRewriter._finish_batch", ORDER)
