@@ -37,7 +37,7 @@ from ...admin.group_moves import (
 from ...admin.mistaken_names import find_group
 from ...admin.new_positions import plan_continuation
 from ...admin.selection import is_topic, require_partition
-from ..reading.global_order.log import index_before_last, warn_of_unmatched_patterns
+from ..reading.global_order import index_before_last, warn_of_unmatched_patterns
 from ..shared.changes import (
     advised_command,
     advising_partition,

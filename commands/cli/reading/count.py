@@ -42,7 +42,7 @@ from .filters import (
     terms_argument,
     warn_of_scanned,
 )
-from .global_order.log import check_patterns
+from .global_order import check_patterns
 from .line_format import LEVEL_COLORS, filter_literal
 
 _MISSING: Final = "-"

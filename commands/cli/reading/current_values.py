@@ -11,7 +11,7 @@ import click
 
 from ..shared.connect import is_pattern
 from ..shared.option_types import Position
-from .global_order.log import check_patterns
+from .global_order import check_patterns
 
 if TYPE_CHECKING:
     from ....client import AsyncClient, Record

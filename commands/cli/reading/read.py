@@ -27,6 +27,8 @@ from ....client.tail.tail import OnGap
 from ....common.moments import END_MS
 from ....common.units import MiB
 from ...platforms.console import on_interrupt
+from ...reading.merge import merge_by_time
+from ...reading.merge_budget import MergeBudget, largest_page
 from ..shared.connect import (
     async_command,
     confirm_or_warn,
@@ -52,10 +54,8 @@ from .filters import (
     terms_argument,
     warn_of_scanned,
 )
-from .global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
-from .global_order.log import read_global_order, tail_global_order
-from .global_order.merge_budget import MergeBudget, largest_page
-from .global_order.partitions import merge_by_time
+from .gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
+from .global_order import read_global_order, tail_global_order
 from .line_format import as_lines
 from .surrounding import ContextCounts, ContextReader, context_counts, surrounding_options
 

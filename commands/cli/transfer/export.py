@@ -15,8 +15,8 @@ from cute_logger.client.tail.tail import OnGap
 
 from ..reading.csv_output import checked_csv_options, csv_options, printing_csv
 from ..reading.current_values import current_option, read_current
-from ..reading.global_order.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
-from ..reading.global_order.log import read_global_order
+from ..reading.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
+from ..reading.global_order import read_global_order
 from ..reading.read import FORMATS, Found, has_several_partitions, print_all
 from ..shared.connect import (
     async_command,

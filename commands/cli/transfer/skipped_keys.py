@@ -13,7 +13,7 @@ import msgspec
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.partitions import first_partition
 
-from ..reading.global_order.gaps import pages_skipping_gaps
+from ..reading.gaps import pages_skipping_gaps
 
 if TYPE_CHECKING:
     import sqlite3

@@ -10,7 +10,7 @@ from functools import partialmethod
 import pytest
 
 from cute_logger.client import AsyncClient, Client, TxAppend, TxCommit
-from cute_logger.commands.cli.reading.global_order import log as order_log
+from cute_logger.commands.cli.reading import global_order as order_log
 from cute_logger.commands.cli.reading.read import FORMATS
 from support.command import cute_here, start_cute
 

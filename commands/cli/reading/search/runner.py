@@ -17,6 +17,7 @@ from cute_logger.client.api.terms import TypedTerm
 from cute_logger.client.internal import no_record_has_field
 from cute_logger.common.where import Comparison, FieldTerm, Groups, TermLiteral, source_named
 
+from ....reading.merge import merge_by_time
 from ...shared.connect import (
     is_pattern,
 )
@@ -28,8 +29,7 @@ from ..filters import (
     explain_no_match,
     warn_of_scanned,
 )
-from ..global_order.log import read_global_order
-from ..global_order.partitions import merge_by_time
+from ..global_order import read_global_order
 from ..read import (
     Found,
     Output,

@@ -16,7 +16,8 @@ from cute_logger.client.aio.concurrency import cancel_tasks
 from cute_logger.client.read_budget import ReadBudget
 from cute_logger.client.record_memory import memory_of
 from cute_logger.commands.cli.reading import read as read_command
-from cute_logger.commands.cli.reading.global_order import merge_budget, partitions
+from cute_logger.commands.reading import merge as partitions
+from cute_logger.commands.reading import merge_budget
 from cute_logger.common.units import KiB, MiB
 from support.command import cute_here, start_cute
 from support.round_trips import BACKLOG_RECORDS, BACKLOG_ROUND_TRIPS_MAX, RoundTrips, append_backlog

@@ -92,6 +92,6 @@ async def _first_times(sources: list[_Partition]) -> list[tuple[int, int]]:
     if shorter and len(shorter) == len(sources):
         raise next(iter(shorter.values()))
     for name, why in shorter.items():
-        print(f"skipping {name}: {why}", file=sys.stderr)
+        print(f"skipping {name}: {why}", file=sys.stderr)  # noqa: T201
     heapify(heap)
     return heap

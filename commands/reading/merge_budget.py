@@ -12,7 +12,7 @@ doubles its page at the expense of the spare, so one busy partition among many s
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import replace
 from heapq import nsmallest
@@ -31,8 +31,9 @@ from cute_logger.client.record_memory import RECORD_BYTES, split_by_memory
 from cute_logger.client.transport.calls.transfer_size import TransferWindow
 from cute_logger.common.units import MiB
 
-from .gaps import ReadPages
-from .partitions import Deferred, PartitionPages
+from .merge import Deferred, PartitionPages
+
+ReadPages = Callable[..., AsyncGenerator[Page]]
 
 SHARED_BYTES = 16 * MiB
 """Memory of decoded records that is divided equally among the partitions that have more to read."""

@@ -1,0 +1,1 @@
+"""The planning and merging of reads."""
