@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import deque
 from collections.abc import AsyncGenerator, Mapping
 from heapq import heapify, heappop, heappush
@@ -11,6 +10,8 @@ from typing import NamedTuple, TypeAlias
 
 from cute_logger.client import Page, Record, SearchPage
 from cute_logger.client.errors import BeyondHighWatermark
+
+from .pages import Found, OnNote
 
 
 class Deferred(NamedTuple):
@@ -52,12 +53,12 @@ class _Partition:
 
 
 async def merge_by_time(
-    partitions: Mapping[str | None, PartitionPages], *, is_reverse: bool
-) -> AsyncGenerator[tuple[str | None, list[Record]]]:
+    partitions: Mapping[str | None, PartitionPages], on_note: OnNote, *, is_reverse: bool
+) -> Found:
     """Yield records with their partition's label, merged by timestamp if there are several
     partitions. Of equal times, those of the earlier partition come first.
 
-    Partitions that end before the start of the requested range are skipped.
+    Partitions that end before the start of the requested range are skipped, with a note.
     """
     if None in partitions:
         async for page in partitions[None]:
@@ -65,7 +66,7 @@ async def merge_by_time(
                 yield None, page.records
         return
     sources = [_Partition(*each, is_reverse=is_reverse) for each in partitions.items()]
-    heap = await _first_times(sources)
+    heap = await _first_times(sources, on_note)
     while heap:
         _, number = heappop(heap)
         source = sources[number]
@@ -79,7 +80,7 @@ async def merge_by_time(
             heappush(heap, (time, number))
 
 
-async def _first_times(sources: list[_Partition]) -> list[tuple[int, int]]:
+async def _first_times(sources: list[_Partition], on_note: OnNote) -> list[tuple[int, int]]:
     """Return a heap with the next time and the number of each partition that has records."""
     heap = []
     shorter: dict[str | None, BeyondHighWatermark] = {}
@@ -92,6 +93,6 @@ async def _first_times(sources: list[_Partition]) -> list[tuple[int, int]]:
     if shorter and len(shorter) == len(sources):
         raise next(iter(shorter.values()))
     for name, why in shorter.items():
-        print(f"skipping {name}: {why}", file=sys.stderr)  # noqa: T201
+        on_note(f"skipping {name}: {why}")
     heapify(heap)
     return heap

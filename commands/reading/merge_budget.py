@@ -12,14 +12,12 @@ doubles its page at the expense of the spare, so one busy partition among many s
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
 from heapq import nsmallest
 from math import inf
 from typing import Any, NamedTuple
-
-import click
 
 from cute_logger.client import Page, Record
 from cute_logger.client.aio.concurrency import REQUESTS_MAX, run_together
@@ -32,8 +30,7 @@ from cute_logger.client.transport.calls.transfer_size import TransferWindow
 from cute_logger.common.units import MiB
 
 from .merge import Deferred, PartitionPages
-
-ReadPages = Callable[..., AsyncGenerator[Page]]
+from .pages import ReadPages, StreamReplaced
 
 SHARED_BYTES = 16 * MiB
 """Memory of decoded records that is divided equally among the partitions that have more to read."""
@@ -143,13 +140,13 @@ class _Reader:
                 self.is_at_end = self.is_finished = True
             else:
                 self._add(page, size, piece_bytes)
-        except (CuteError, click.ClickException) as failure:
+        except (CuteError, StreamReplaced) as failure:
             self.failure = failure
             self.is_at_end = self.is_finished = True
 
     def _add(self, page: Page, asked: PageSize, piece_bytes: int) -> None:
         if self._page is not None and self._page.stream_id != page.stream_id:
-            raise click.ClickException(f"stream {self._stream} was deleted and created again")
+            raise StreamReplaced(self._stream)
         self._page = page
         self.deferred = None
         if self._stop is None or self._stop > page.high_watermark:

@@ -37,6 +37,7 @@ from ...admin.group_moves import (
 from ...admin.mistaken_names import find_group
 from ...admin.new_positions import plan_continuation
 from ...admin.selection import is_topic, require_partition
+from ...reading.position import Position
 from ..reading.global_order import index_before_last, warn_of_unmatched_patterns
 from ..shared.changes import (
     advised_command,
@@ -56,7 +57,7 @@ from ..shared.connect import (
     json_option,
     server_option,
 )
-from ..shared.option_types import Position, PositionType
+from ..shared.option_types import PositionType
 from ..shared.output import print_json, print_result, print_table
 from ..stream.loss_warnings import GROUPS_SHOWN, note_unchecked
 from .move_warnings import warn_of_move

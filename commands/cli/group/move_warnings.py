@@ -13,7 +13,7 @@ from ..stream.loss_warnings import note_cut_off, open_jobs_text
 
 if TYPE_CHECKING:
     from ...admin.group_moves import Move
-    from ..shared.option_types import Position
+    from ...reading.position import Position
 
 
 def warn_of_move(

@@ -20,6 +20,7 @@ from ....common.log_levels import LEVELS, normalized_level
 from ....common.moments import moment_text
 from ....common.units import parse_span_ms
 from ....common.where import parse_literal
+from ...reading.position import Position
 from ..shared.connect import (
     async_command,
     connected_client,
@@ -30,7 +31,7 @@ from ..shared.connect import (
     stream_argument,
     strict_option,
 )
-from ..shared.option_types import Position, PositionType
+from ..shared.option_types import PositionType
 from ..shared.output import DIM, ColoredText, Paint, colorizer, escape_controls, print_json
 from .filters import (
     build_filters,

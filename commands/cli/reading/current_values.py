@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...reading.position import Position
 from ..shared.connect import is_pattern
-from ..shared.option_types import Position
 from .global_order import check_patterns
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import click
 
@@ -25,11 +25,9 @@ from ....common.where import (
     parse_words,
     where_text,
 )
-from ..shared.option_types import Position
+from ...reading.pages import Filters
+from ...reading.position import Position
 from ..shared.output import escape_controls
-
-Filters: TypeAlias = Mapping[str, Any]
-"""The client's options that select records; empty to select all."""
 
 terms_argument = click.argument("terms", nargs=-1, metavar="[[or] NAME=VALUE]...")
 

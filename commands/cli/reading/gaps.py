@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any
 
@@ -10,8 +10,7 @@ import click
 
 from cute_logger.client import Page
 from cute_logger.client.errors import Gap, OffsetTrimmed
-
-ReadPages = Callable[..., AsyncGenerator[Page]]
+from cute_logger.commands.reading.pages import ReadPages
 
 skip_gaps_option = click.option(
     "skip_gaps", "--skip-gaps", is_flag=True, help="Skip removed records instead of failing."

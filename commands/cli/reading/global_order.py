@@ -20,7 +20,7 @@ from cute_logger.client.global_order.pages import in_pieces
 from cute_logger.client.parameters.arguments import checked_patterns
 from cute_logger.client.partitions import topic_name
 
-from ..shared.option_types import Position
+from ...reading.position import Position
 
 Records = AsyncGenerator[tuple[None, list[Record]]]
 """Records in the form that `print_all` takes. The partition label is None, because each record

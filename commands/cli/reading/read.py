@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from functools import partial
 from math import inf
 from typing import Any, Literal, NamedTuple, Protocol
@@ -14,21 +14,21 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from ....client import AsyncClient, Page, Record
-from ....client.aio.concurrency import for_each
-from ....client.api.read_options import next_page_size, pages_of_size
-from ....client.api.reads import PAGE_BYTES
-from ....client.errors import BeyondHighWatermark, Gap, OffsetTrimmed, Refused
-from ....client.internal import set_default_consistency, tail_partition
+from ....client import AsyncClient, Record
+from ....client.errors import BeyondHighWatermark, Gap, OffsetTrimmed
+from ....client.internal import set_default_consistency
 from ....client.partitions import first_partition
 from ....client.protocol.wire import json_shape
-from ....client.read_budget import PAGE_RECORDS_MAX, PageDecoder, ReadBudget
+from ....client.read_budget import ReadBudget
 from ....client.tail.tail import OnGap
 from ....common.moments import END_MS
 from ....common.units import MiB
 from ...platforms.console import on_interrupt
-from ...reading.merge import merge_by_time
-from ...reading.merge_budget import MergeBudget, largest_page
+from ...reading.pages import Found, StreamReplaced
+from ...reading.plan import ReadPlan, find_records, newest_ranges
+from ...reading.position import Position
+from ...reading.ranges import Range, look_up_ranges, partitions_of
+from ...reading.tail import range_from, tail_pages
 from ..shared.connect import (
     async_command,
     confirm_or_warn,
@@ -40,13 +40,12 @@ from ..shared.connect import (
     stream_argument,
     strict_option,
 )
-from ..shared.option_types import Position, PositionType, warn_per_partition
+from ..shared.option_types import PositionType, warn_per_partition
 from ..shared.output import progress
 from .added_partitions import Follower, follow_partitions
 from .csv_output import CsvOptions, checked_csv_options, csv_options, printing_csv
 from .current_values import check_current_options, current_option, read_current
 from .filters import (
-    Filters,
     build_filters,
     explain_no_match,
     filter_options,
@@ -54,7 +53,7 @@ from .filters import (
     terms_argument,
     warn_of_scanned,
 )
-from .gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
+from .gaps import pages_skipping_gaps, skip_gaps_option
 from .global_order import read_global_order, tail_global_order
 from .line_format import as_lines
 from .surrounding import ContextCounts, ContextReader, context_counts, surrounding_options
@@ -65,12 +64,6 @@ TAIL_PAGES_MAX = 32
 """Pages that a filtered `tail` without `--from` searches for earlier records before it follows."""
 TAIL_BYTES_MAX = 32 * MiB
 """Memory of the decoded records of all partitions in `tail`; see `ReadBudget`."""
-_LOOKUPS_MAX = 8
-"""Number of partitions whose ranges are looked up at once. Each may read a page for that."""
-_LONG_SEARCH_BYTES = 128 * MiB
-"""Bytes, counted in whole pages, that a read scans after the first record at or past `--to` before
-a note on stderr explains why. Nodes skip those unless times are out of order.
-"""
 
 
 class RecordFormatter(Protocol):
@@ -87,17 +80,6 @@ def _as_json(records: Iterable[Record], stream: str | None = None) -> bytes:
     encode, add_spaces = msgspec.json.encode, msgspec.json.format  # the bytes of `json.dumps`
     lines = [add_spaces(encode(told | json_shape(record)), indent=0) for record in records]
     return b"\n".join([*lines, b""])
-
-
-async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str | None]]:
-    """Return a (stream name, output label) pair for each partition of `stream`.
-
-    The label is the partition's name, or None if `stream` means only one partition.
-    """
-    names = (await client.stream(stream)).partitions
-    if "@" in stream:
-        return [(stream, None)]
-    return [(name, name) for name in names] or [(stream, None)]
 
 
 async def has_several_partitions(client: AsyncClient, stream: str) -> bool:
@@ -223,7 +205,7 @@ async def read(
         check_current_options(
             start, stop, has_context=output.around is not None, append_time=append_time
         )
-    async with connected_client(server, history) as client:
+    async with connected_client(server, history) as client, _failing_if_replaced():
         warn_of_scanned(groups)
         if is_current or is_pattern(stream):
             read_commits = (
@@ -244,28 +226,21 @@ async def read(
             if not await output.print(client, stream, some):
                 await explain_no_match(client, stream, groups, filters)
             return
-        end = stop or Position()
         names = await partitions_of(client, stream)
         warn_per_partition(len(names), start, stop)
-
-        async def range_of(name: str) -> Range:
-            part = await _resolve_range(client, name, start, end, filters)
-            if len(names) > 1 and (is_reverse or last is not None):
-                # A merge may read a range again, when its end has moved.
-                first = await _absolute_offset(client, name, part.start)
-                return part._replace(start=first)
-            return part
-
-        ranges = await _look_up_ranges(names, range_of)
-        read: ReadPages = partial(client.read_pages, append_time=append_time, **filters)
-        is_to_the_end = {end.timestamp, count_max, last} == {None} and not (is_reverse or filters)
-        read = _in_time_range(client, read, start, end, is_bulk=is_to_the_end and history is None)
+        plan = ReadPlan(
+            start=start,
+            stop=stop or Position(),
+            filters=filters,
+            count_max=count_max,
+            last=last,
+            is_reverse=is_reverse,
+            on_note=print_read_note,
+        )
+        ranges = await plan.ranges(client, names)
+        read = plan.page_reader(client, append_time=append_time, has_history=history is not None)
         read = partial(pages_skipping_gaps, read) if skip_gaps else read
-        if last is not None:
-            newest = await _newest_ranges(read, ranges, start.timestamp, last)
-            found = _find_records(read, newest, None, count_max)
-        else:
-            found = _find_records(read, ranges, start.timestamp, count_max, is_reverse=is_reverse)
+        found = await plan.records(read, ranges)
         try:
             has_printed = await output.print(client, stream, found)
         except Gap as gap:
@@ -277,120 +252,16 @@ async def read(
             await explain_no_match(client, stream, groups, filters)
 
 
-class Range(NamedTuple):
-    stream: str
-    start: int | None
-    stop: int | None
+def print_read_note(text: str) -> None:
+    click.echo(text, err=True)
 
 
-Ranges = Mapping[str | None, Range]
-"""Ranges to read by the partition's label, which is None for a stream without partitions."""
-Found = AsyncGenerator[tuple[str | None, list[Record]]]
-
-
-async def _look_up_ranges(
-    names: list[tuple[str, str | None]], range_of: Callable[[str], Awaitable[Range]]
-) -> dict[str | None, Range]:
-    """Return the range of each partition by its label; `names` is from `partitions_of`."""
-    found: dict[str, Range] = {}
-
-    async def look_up(name: str) -> None:
-        found[name] = await range_of(name)
-
-    await for_each([name for name, _ in names], look_up, _LOOKUPS_MAX)
-    return {label: found[name] for name, label in names}
-
-
-def _in_time_range(
-    client: AsyncClient, read: ReadPages, start: Position, end: Position, *, is_bulk: bool
-) -> ReadPages:
-    """Limit `read` to the times in `start` and `end`. `is_bulk` says that it wants all the rest."""
-    if start.timestamp is not None and is_bulk:
-        return partial(_read_pages_since, read, start.timestamp)
-    read = partial(read, from_time=start.timestamp, to_time=end.timestamp)
-    if end.timestamp is not None:
-        read = partial(_warn_of_long_search, client, read, end.timestamp)
-    return read
-
-
-async def _read_pages_since(
-    read: ReadPages, since: int, stream: str, start: int | None, stop: int | None, **options: Any
-) -> AsyncGenerator[Page]:
-    """Filter by time here while most records match, since stored batches are much faster.
-
-    Otherwise the node takes over, and skips the older records.
-    """
-    async with aclosing(read(stream, start, stop, **options)) as pages:
-        async for page in pages:
-            stop = page.high_watermark if stop is None else min(stop, page.high_watermark)
-            count = len(page.records)
-            page.records[:] = [each for each in page.records if (each.timestamp or 0) >= since]
-            has_few = 2 * len(page.records) < count
-            yield page
-            if has_few:
-                break
-        else:
-            return
-    options |= {"timestamp": None, "from_time": since}
-    async with aclosing(read(stream, page.next_offset, stop, **options)) as pages:
-        async for later in pages:
-            if later.stream_id != page.stream_id:
-                raise click.ClickException(f"stream {stream} was deleted and created again")
-            yield later
-
-
-async def _warn_of_long_search(
-    client: AsyncClient, read: ReadPages, until: int, stream: str, *args: Any, **options: Any
-) -> AsyncGenerator[Page]:
-    """Yield the pages of `read`, with a note on stderr if many lie beyond the time `until`."""
-    later, size = await client.offset_at(stream, until), 0
-    async with aclosing(read(stream, *args, **options)) as pages:
-        async for page in pages:
-            asked = next_page_size.get()
-            page_bytes = PAGE_BYTES if asked is None else asked.bytes
-            yield page
-            before, size = size, size + (page_bytes if page.next_offset > later else 0)
-            if before < _LONG_SEARCH_BYTES <= size:
-                click.echo(
-                    f"{stream} is searched to its end, since producers can set timestamps in any"
-                    f" order. If yours ascend, `--to {later}` is faster",
-                    err=True,
-                )
-
-
-def _find_records(
-    read: ReadPages,
-    ranges: Ranges,
-    timestamp: int | None,
-    count_max: int | None,
-    *,
-    is_reverse: bool = False,
-) -> Found:
-    size = min(PAGE_RECORDS_MAX, count_max or PAGE_RECORDS_MAX)
-    order = "desc" if is_reverse else "asc"
-    read_partition = read if None in ranges else MergeBudget(read, count_max).pages
-    partitions = {
-        label: read_partition(*each, timestamp=timestamp, page_records=size, order=order)
-        for label, each in ranges.items()
-    }
-    return merge_by_time(partitions, is_reverse=is_reverse)
-
-
-async def _newest_ranges(
-    read: ReadPages, ranges: Ranges, timestamp: int | None, count: int
-) -> Ranges:
-    """Return, per partition, the offset range that holds its part of the `count` newest records."""
-    newest: dict[str | None, Range] = {}
-    async with aclosing(_find_records(read, ranges, timestamp, count, is_reverse=True)) as found:
-        while count > 0 and (part := await anext(found, None)):
-            label, records = part[0], part[1][:count]
-            if not records:
-                continue  # a page may have none that match
-            first, last = records[-1].offset or 0, records[0].offset or 0
-            _, _, stop = newest.get(label, (None, None, last + 1))
-            newest[label] = Range(ranges[label].stream, first, stop)
-            count -= len(records)
-    return newest
+@asynccontextmanager
+async def _failing_if_replaced() -> AsyncIterator[None]:
+    try:
+        yield
+    except StreamReplaced as error:
+        raise click.ClickException(str(error)) from error
 
 
 class Output(NamedTuple):
@@ -523,7 +394,7 @@ async def tail(
     ) -> None:
         part = part._replace(stream=first_partition(part.stream))  # it may get more partitions
         decoder = None if label is None else budget.add_partition()
-        pages = _tail_pages(
+        pages = tail_pages(
             client, part, since, filters, on_gap, append_time=append_time, decoder=decoder
         )
         with _naming_partition(label):
@@ -545,7 +416,7 @@ async def tail(
     # An interrupt is the normal way to stop, so it is not a failure.
     on_interrupt(asyncio.get_running_loop(), task.cancel)
     try:
-        async with connected_client(server, history) as client:
+        async with connected_client(server, history) as client, _failing_if_replaced():
             if is_once:  # no later page would bring a record that the node lacks
                 await confirm_or_warn(client)
             else:
@@ -558,15 +429,17 @@ async def tail(
             names = await partitions_of(client, stream)
             first = start if last is None else Position(timestamp=END_MS)
             warn_per_partition(len(names), first)
-            ranges = await _look_up_ranges(
-                names, lambda name: _range_from(client, name, first, filters, pages_max)
+            ranges = await look_up_ranges(
+                names,
+                lambda name: range_from(client, name, first, filters, print_read_note, pages_max),
             )
             if last is not None:
                 whole = {label: Range(name, None, None) for name, label in names}
                 read = partial(client.read_pages, append_time=append_time, **filters)
-                newest = await _newest_ranges(read, whole, None, last)
+                newest = await newest_ranges(read, whole, None, last, print_read_note)
                 if is_once:
-                    if not await print_all(render, _find_records(read, newest, None, None)):
+                    records = find_records(read, newest, None, None, print_read_note)
+                    if not await print_all(render, records):
                         await explain_no_match(client, stream, groups, filters)
                     return
                 ranges |= newest
@@ -605,132 +478,3 @@ def _naming_partition(partition: str | None) -> Iterator[None]:
         if partition is None:
             raise
         raise OffsetTrimmed(f"partition {partition}: {error.detail}", facts=error.facts) from error
-
-
-async def _tail_pages(
-    client: AsyncClient,
-    part: Range,
-    since: int | None,
-    filters: Filters,
-    on_gap: OnGap,
-    *,
-    append_time: bool = False,
-    decoder: PageDecoder | None = None,
-) -> AsyncGenerator[Page]:
-    """Yield the pages from the start of `part` on; `since` leaves out its older records.
-
-    What arrives after `part` is yielded whatever its time. `decoder` is given for one of several
-    partitions.
-    """
-    start, stop, stream_id = part.start, part.stop or 0, None
-    if since is not None:
-        # A read lets the node skip by time. The tail retries or reports whatever ends it early.
-        try:
-            pages = client.read_pages(
-                part.stream,
-                None,
-                part.stop,
-                from_time=since,
-                append_time=append_time,
-                **filters,
-            )
-            async with aclosing(pages):
-                while (page := await _next_page_in_turn(pages, decoder)) is not None:
-                    if stream_id is None and start is not None and start < page.log_start_offset:
-                        break  # trimmed since `part` was resolved
-                    start, stream_id = min(page.next_offset, stop), page.stream_id
-                    yield page
-        except Refused as refusal:
-            if isinstance(refusal, Gap) and on_gap == "raise":
-                raise
-    follow = client.tail_pages if decoder is None else partial(tail_partition, client, decoder)
-    pages = follow(
-        part.stream, start, on_gap=on_gap, stream_id=stream_id, append_time=append_time, **filters
-    )
-    async with aclosing(pages):
-        async for page in pages:
-            if since is not None:
-                page.records[:] = [
-                    each
-                    for each in page.records
-                    if (each.offset or 0) >= stop or (each.timestamp or 0) >= since
-                ]
-            yield page
-
-
-async def _next_page_in_turn(
-    pages: AsyncGenerator[Page], decoder: PageDecoder | None
-) -> Page | None:
-    """Return the next page of a read; one of several partitions waits for its turn."""
-    if decoder is None or decoder.budget is None:
-        return await anext(pages, None)
-    async with decoder.turn():
-        with pages_of_size(largest_page(decoder.budget.busy_partitions)):
-            return await anext(pages, None)
-
-
-async def _range_from(
-    client: AsyncClient, stream: str, start: Position, filters: Filters, pages_max: float
-) -> Range:
-    """Return the offset range that begins at `start`. If `start` is a time, the range ends at the
-    current high watermark; otherwise it is unbounded.
-    """
-    if start.timestamp is None:
-        first = await _resolve_offset(client, stream, start.offset, filters, pages_max=pages_max)
-        return Range(stream, first, None)
-    end = (await client.stream(stream)).high_watermark
-    return Range(stream, await client.offset_at(stream, start.timestamp), end)
-
-
-async def _resolve_range(
-    client: AsyncClient,
-    stream: str,
-    start: Position,
-    stop: Position,
-    filters: Filters,
-) -> Range:
-    """Return the offset range to read. A bound that is given as a time is left as None."""
-    first = await _resolve_offset(client, stream, start.offset, filters)
-    end = await _resolve_offset(client, stream, stop.offset, filters)
-    return Range(stream, first, await _absolute_offset(client, stream, end))
-
-
-async def _absolute_offset(client: AsyncClient, stream: str, offset: int | None) -> int | None:
-    """Return `offset`; a negative one is counted from the current end of the stream."""
-    if offset is None or offset >= 0:
-        return offset
-    page = await client.read_page(stream, offset, limit=1)
-    return page.records[0].offset if page.records else page.high_watermark
-
-
-async def _resolve_offset(
-    client: AsyncClient,
-    stream: str,
-    offset: int | None,
-    filters: Filters,
-    pages_max: float = inf,
-) -> int | None:
-    """Return `offset`; with filters, a negative one is resolved by counting matching records."""
-    if not filters or offset is None or offset >= 0:
-        return offset
-    left, oldest = -offset, None
-    pages = client.read_pages(stream, order="desc", page_records=min(left, 10_000), **filters)
-    async with aclosing(pages):
-        async for page in pages:
-            if records := page.records[:left]:
-                left, oldest = left - len(records), records[-1].offset
-            elif oldest is None:
-                oldest = page.high_watermark
-            if not left:
-                break
-            if (pages_max := pages_max - 1) <= 0 and page.next_offset > page.log_start_offset:
-                sought = (
-                    "key" if "key" in filters else "text" if "contains" in filters else "filter"
-                )
-                click.echo(
-                    f"{stream} was searched for the {sought} back to offset {page.next_offset};"
-                    f" `--from {offset}` searches all of it",
-                    err=True,
-                )
-                break
-    return oldest

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -20,6 +19,7 @@ from ....common.units import (
     parse_size,
     parse_span_ms,
 )
+from ...reading.position import Position
 
 if TYPE_CHECKING:
     from click import ParamType as ParamType
@@ -33,15 +33,6 @@ else:
 
 
 _OFFSET = re.compile("-?[0-9]{1,12}", re.ASCII)
-
-
-@dataclass(frozen=True, slots=True)
-class Position:
-    """An offset or a time; at most one of the two is set."""
-
-    offset: int | None = None
-    timestamp: int | None = None
-    """A time, ms since the Unix epoch, which means the first record at or after it."""
 
 
 class PositionType(ParamType[Position]):

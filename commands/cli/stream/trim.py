@@ -21,6 +21,7 @@ from ...admin.trims import (
     plan_trim_to_offset,
     plan_trim_to_time,
 )
+from ...reading.position import Position
 from ..shared.changes import (
     advised_command,
     advising_partition,
@@ -38,7 +39,7 @@ from ..shared.connect import (
     json_option,
     server_option,
 )
-from ..shared.option_types import Position, PositionType
+from ..shared.option_types import PositionType
 from ..shared.output import print_json, print_result
 from .loss_warnings import loss_fields, loss_text, note_cut_off, unread_texts, warn_of_losses
 

@@ -13,11 +13,13 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.client.partitions import stored_name
 from cute_logger.client.tail.tail import OnGap
 
+from ...reading.pages import Found, ReadPages
+from ...reading.position import Position
 from ..reading.csv_output import checked_csv_options, csv_options, printing_csv
 from ..reading.current_values import current_option, read_current
-from ..reading.gaps import ReadPages, pages_skipping_gaps, skip_gaps_option
+from ..reading.gaps import pages_skipping_gaps, skip_gaps_option
 from ..reading.global_order import read_global_order
-from ..reading.read import FORMATS, Found, has_several_partitions, print_all
+from ..reading.read import FORMATS, has_several_partitions, print_all
 from ..shared.connect import (
     async_command,
     connected_client,
@@ -27,7 +29,6 @@ from ..shared.connect import (
     server_option,
     strict_option,
 )
-from ..shared.option_types import Position
 from ..shared.output import report_file
 
 

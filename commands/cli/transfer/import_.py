@@ -21,6 +21,7 @@ from ...formats import LINE_BYTES_MAX
 from ...formats.csv_layout import LayoutOptions
 from ...formats.detection import PLAIN_TEXT, InputFormat, detect_format
 from ...formats.kcat import KCAT_BEGINNING
+from ...reading.position import Position
 from ..shared.changes import print_note
 from ..shared.connect import (
     async_command,
@@ -29,7 +30,7 @@ from ..shared.connect import (
     server_option,
 )
 from ..shared.key_options import partitioner_option
-from ..shared.option_types import LocalPath, Position, PositionType
+from ..shared.option_types import LocalPath, PositionType
 from ..shared.output import print_json, progress
 from .from_history import import_history, is_history_location
 from .importing import ImportRun, InvalidKcatMessage, InvalidRecord, require_empty

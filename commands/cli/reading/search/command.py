@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from ....reading.position import Position
 from ...shared.changes import advised_command, advising_partition
 from ...shared.connect import (
     async_command,
@@ -17,7 +18,7 @@ from ...shared.connect import (
     strict_option,
 )
 from ...shared.key_options import all_partitions_option
-from ...shared.option_types import Position, PositionType
+from ...shared.option_types import PositionType
 from ..filters import (
     build_filters,
     filter_options,

@@ -9,8 +9,9 @@ import click
 
 from cute_logger.common.where import Groups
 
-from ...shared.option_types import Position
-from ..filters import Filters, option_time_ms, parse_groups, redirection_message
+from ....reading.pages import Filters
+from ....reading.position import Position
+from ..filters import option_time_ms, parse_groups, redirection_message
 
 
 @dataclass(frozen=True, slots=True)

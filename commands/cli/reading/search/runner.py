@@ -18,23 +18,14 @@ from cute_logger.client.internal import no_record_has_field
 from cute_logger.common.where import Comparison, FieldTerm, Groups, TermLiteral, source_named
 
 from ....reading.merge import merge_by_time
-from ...shared.connect import (
-    is_pattern,
-)
-from ...shared.option_types import Position
+from ....reading.pages import Filters, Found
+from ....reading.position import Position
+from ....reading.ranges import partitions_of
+from ...shared.connect import is_pattern
 from ...shared.output import escape_controls
-from ..filters import (
-    Filters,
-    build_filters,
-    explain_no_match,
-    warn_of_scanned,
-)
+from ..filters import build_filters, explain_no_match, warn_of_scanned
 from ..global_order import read_global_order
-from ..read import (
-    Found,
-    Output,
-    partitions_of,
-)
+from ..read import Output, print_read_note
 from .plan import FieldQuery, IndexQuery, IndexRange, Plan, SearchOptions
 from .query_text import describe_query, keeps_spelling, term_values
 
@@ -167,7 +158,7 @@ async def _find_matches(
     """Yield the matches in the partitions `labels`, merged by timestamp if `is_by_time`."""
     if labels != [None] and is_by_time:
         partitions = {label: pages_of(partition=number) for number, label in enumerate(labels)}
-        async for part in merge_by_time(partitions, is_reverse=is_reverse):
+        async for part in merge_by_time(partitions, print_read_note, is_reverse=is_reverse):
             yield part
         return
     async with aclosing(pages_of()) as pages:

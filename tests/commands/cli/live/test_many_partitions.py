@@ -16,8 +16,9 @@ from cute_logger.client.aio.concurrency import cancel_tasks
 from cute_logger.client.read_budget import ReadBudget
 from cute_logger.client.record_memory import memory_of
 from cute_logger.commands.cli.reading import read as read_command
-from cute_logger.commands.reading import merge as partitions
-from cute_logger.commands.reading import merge_budget
+from cute_logger.commands.reading import merge, merge_budget
+from cute_logger.commands.reading.ranges import Range
+from cute_logger.commands.reading.tail import tail_pages
 from cute_logger.common.units import KiB, MiB
 from support.command import cute_here, start_cute
 from support.round_trips import BACKLOG_RECORDS, BACKLOG_ROUND_TRIPS_MAX, RoundTrips, append_backlog
@@ -56,20 +57,20 @@ def place_of(line: bytes) -> tuple[int, int, int]:
 def measure_merges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that gets the memory of all fetched records at each step of a merge."""
     sources, readers, held = set(), set(), []
-    take_until, fetch = partitions._Partition.take_until, merge_budget._Reader.fetch
+    take_until, fetch = merge._Partition.take_until, merge_budget._Reader.fetch
 
     async def note(reader: merge_budget._Reader, *arguments: object) -> None:
         readers.add(reader)
         await fetch(reader, *arguments)
 
-    def measure(source: partitions._Partition, last_time: float) -> list[Record]:
+    def measure(source: merge._Partition, last_time: float) -> list[Record]:
         sources.add(source)
         waiting = sum(memory_of(piece.records) for each in readers for piece in each._pieces)
         held.append(waiting + sum(memory_of(each._records) for each in sources))
         return take_until(source, last_time)
 
     monkeypatch.setattr(merge_budget._Reader, "fetch", note)
-    monkeypatch.setattr(partitions._Partition, "take_until", measure)
+    monkeypatch.setattr(merge._Partition, "take_until", measure)
     return held
 
 
@@ -117,11 +118,11 @@ async def test_tail_catches_up_in_turns_and_then_follows(node, log, words) -> No
 
 async def test_partitions_of_a_tail_share_one_budget(log) -> None:
     await fill(log, 6)
-    budget = read_command.ReadBudget(120_000)
+    budget = ReadBudget(120_000)
     tails = [
-        read_command._tail_pages(
+        tail_pages(
             log,
-            read_command.Range(name, 0, None),
+            Range(name, 0, None),
             None,
             {},
             "raise",
@@ -188,10 +189,8 @@ async def tailing(
     counts = Counter[str]()
 
     async def follow(name: str, end: int | None) -> None:
-        part, decoder = read_command.Range(name, 0, end), budget.add_partition()
-        async for page in read_command._tail_pages(
-            log, part, since, filters, "raise", decoder=decoder
-        ):
+        part, decoder = Range(name, 0, end), budget.add_partition()
+        async for page in tail_pages(log, part, since, filters, "raise", decoder=decoder):
             counts[name] += len(page.records)
 
     end = None if since is None else BACKLOG_RECORDS

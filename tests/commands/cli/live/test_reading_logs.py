@@ -18,7 +18,8 @@ import pytest
 from cute_logger.client import AsyncClient, Gap, Record, UnknownStream
 from cute_logger.client.errors import ClusterUnreachable
 from cute_logger.commands.cli.reading.line_format import as_lines
-from cute_logger.commands.cli.reading.read import Range, _tail_pages
+from cute_logger.commands.reading.ranges import Range
+from cute_logger.commands.reading.tail import tail_pages
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import CUTE
 from support.command import Finished, cute, cute_here, start_cute
@@ -317,7 +318,7 @@ async def test_read_from_a_time_does_not_continue_in_another_stream(shell, monke
 
 
 async def test_tail_from_a_time_does_not_continue_in_another_stream(shell: Shell) -> None:
-    pages = _tail_pages(shell.log, Range("logs", 0, COUNT), shell.first_ms, {}, "raise")
+    pages = tail_pages(shell.log, Range("logs", 0, COUNT), shell.first_ms, {}, "raise")
     assert len((await anext(pages)).records) == COUNT
     await recreate(shell.log, "logs", [line(n, shell.first_ms) for n in range(COUNT + 1)])
     with pytest.raises(UnknownStream):
@@ -335,13 +336,13 @@ async def test_tail_from_a_time_outlasts_an_outage_and_reports_a_gap(shell, monk
 
     monkeypatch.setattr(AsyncClient, "_page", fails_once)
     numbers = []
-    async with aclosing(_tail_pages(shell.log, part, since, {}, "raise")) as pages:
+    async with aclosing(tail_pages(shell.log, part, since, {}, "raise")) as pages:
         while len(numbers) < 2:
             numbers += [each.json()["n"] for each in (await anext(pages)).records]
     assert numbers == [COUNT - 1, -2]
     await shell.log.trim("logs", 5)
     with pytest.raises(Gap):
-        await anext(_tail_pages(shell.log, part, since, {}, "raise"))
+        await anext(tail_pages(shell.log, part, since, {}, "raise"))
 
 
 async def test_commands_compare_numbers_and_exclude_a_text(shell: Shell) -> None:

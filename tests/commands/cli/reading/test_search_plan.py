@@ -13,7 +13,7 @@ from cute_logger.commands.cli.reading.search.plan import (
     SearchOptions,
     plan_search,
 )
-from cute_logger.commands.cli.shared.option_types import Position
+from cute_logger.commands.reading.position import Position
 from cute_logger.common.where import parse_where
 
 NOON = Position(timestamp=1_769_860_800_000)

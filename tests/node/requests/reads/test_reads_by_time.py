@@ -14,6 +14,7 @@ import pytest
 from cute_logger.client import AsyncClient, Client, InvalidRequest, OffsetTrimmed, Record
 from cute_logger.client.api import reads
 from cute_logger.commands.cli.reading import read as read_command
+from cute_logger.commands.reading import time_range
 from cute_logger.node.requests.reads import pages
 from support.command import cute_here, start_cute
 
@@ -145,7 +146,7 @@ async def test_range_by_time_has_a_late_record_at_the_streams_end(log):
 
 
 async def test_cute_read_searches_to_the_end_and_explains_a_long_search(node, log, monkeypatch):
-    monkeypatch.setattr(read_command, "_LONG_SEARCH_BYTES", 1)
+    monkeypatch.setattr(time_range, "_LONG_SEARCH_BYTES", 1)
     words = ["--from", str(at(10)), "--to", str(at(20)), "--server", node.config.http_url]
     read = await cute_here("read", "rides", *words)
     assert read.stdout.split() == b"5 6 8 12 15".split()

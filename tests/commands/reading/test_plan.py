@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from cute_logger.client import Page, Record
-from cute_logger.commands.cli.reading.read import Range, _find_records, _newest_ranges
+from cute_logger.commands.reading.plan import find_records, newest_ranges
+from cute_logger.commands.reading.ranges import Range
 
 
 def page(*offsets: int) -> Page:
@@ -23,6 +24,6 @@ async def test_newest_matches_are_found_past_pages_without_matches(partition: st
             yield each
 
     ranges = {partition: Range("s", None, None)}
-    assert await _newest_ranges(read, ranges, None, 2) == {partition: Range("s", 9, 41)}
-    assert await _newest_ranges(read, ranges, None, 5) == {partition: Range("s", 7, 41)}
-    assert [each async for each in _find_records(read, {}, None, None)] == []
+    assert await newest_ranges(read, ranges, None, 2, print) == {partition: Range("s", 9, 41)}
+    assert await newest_ranges(read, ranges, None, 5, print) == {partition: Range("s", 7, 41)}
+    assert [each async for each in find_records(read, {}, None, None, print)] == []
