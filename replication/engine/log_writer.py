@@ -16,7 +16,7 @@ from ...storage.errors import Damaged
 from ...storage.wal.wal import Entry, Flush
 from ..runtime import clock
 from ..runtime.runtime import Runtime, WorkerThread
-from ..streams.disk.capacity import Capacity
+from ..streams.disk.free_space import Capacity
 from ..streams.disk.work_context import WorkContext
 from .health.latencies import Latencies
 

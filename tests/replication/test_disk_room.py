@@ -17,8 +17,8 @@ from cute_logger.replication.model.types import Append
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.state import disk_backlog
 from cute_logger.replication.state.kafka import open_transactions
-from cute_logger.replication.streams.disk import capacity
 from cute_logger.replication.streams.disk import checkpoints as persistence
+from cute_logger.replication.streams.disk import free_space
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
 from cute_logger.storage.folder import checkpoint
@@ -169,7 +169,7 @@ async def with_link(
     That node is a follower if the cluster has any."""
     monkeypatch.setattr(open_transactions, "MEMORY_BYTES", 100)
     monkeypatch.setattr(disk_backlog, "COMPACTIONS_MAX", 2)
-    monkeypatch.setattr(capacity, "CHECK_S", 0.05)
+    monkeypatch.setattr(free_space, "CHECK_S", 0.05)
     monkeypatch.setattr(replica, "CHECK_S", 0.05)
     monkeypatch.setattr(alarms, "PATIENCE_S", 0.1)
     cluster = await make_cluster(count, limits=BUSY)

@@ -18,7 +18,7 @@ from cute_logger.replication.errors import DiskFull
 from cute_logger.replication.model.types import Append
 from cute_logger.replication.runtime import clock, descriptors
 from cute_logger.replication.streams.compaction import compactor
-from cute_logger.replication.streams.disk import capacity
+from cute_logger.replication.streams.disk import free_space
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.folder.data_folder import BALLAST_NAME
 from support.replicas import PATIENT, Cluster, append_of
@@ -43,7 +43,7 @@ LIMITS = Limits(
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     """Three nodes, each on a tmpfs of its own."""
-    monkeypatch.setattr(capacity, "CHECK_S", 0.05)
+    monkeypatch.setattr(free_space, "CHECK_S", 0.05)
     made = Cluster(tmp_path, 3, LIMITS, PATIENT)
     with contextlib.ExitStack() as mounts:
         for folder in map(made.folder_of, made.addresses):
@@ -254,14 +254,14 @@ async def test_snapshot_waits_for_disk_space(
     await until(lambda: leader._engine.core.journal.base_index > 7, "the log to be dropped")
     fill(cluster, behind, left_bytes=left_bytes)
     if is_outdated:
-        monkeypatch.setattr(capacity.Capacity, "poll", lambda _: None)
+        monkeypatch.setattr(free_space.Capacity, "poll", lambda _: None)
     await cluster.start(behind)
     node, folder = cluster.running[behind], cluster.folder_of(behind)
     warning = "waiting for disk space to fetch a snapshot"
     await until(lambda: warning in caplog.text or node.failed.done(), "the warning")
     assert not node.failed.done()
     room_bytes = shutil.disk_usage(folder).free + (folder / BALLAST_NAME).stat().st_size
-    assert room_bytes >= capacity.FLOOR_BYTES // 2
+    assert room_bytes >= free_space.FLOOR_BYTES // 2
 
     (folder / "other").unlink()
     await until(lambda: node.status.applied_index >= leader.status.applied_index, "the snapshot")

@@ -19,7 +19,7 @@ from cute_logger.replication.replica import Replica
 from cute_logger.replication.state.commands import Command, CompactStream
 from cute_logger.replication.streams.compaction import compactor, sort_policy
 from cute_logger.replication.streams.compaction.merging import PassWork, Step
-from cute_logger.replication.streams.disk import capacity
+from cute_logger.replication.streams.disk import free_space
 from cute_logger.replication.streams.disk.inodes import Inodes
 from cute_logger.storage.batches.record import Record, encode_records
 from support.replicas import PATIENT, Cluster, MakeCluster, append_of
@@ -307,7 +307,7 @@ async def test_no_sort_begins_without_room(
 @pytest.fixture
 async def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     """One node on a tmpfs, whose sorts leave 6 MiB free above a reserve of 16 MiB."""
-    monkeypatch.setattr(capacity, "CHECK_S", 0.05)
+    monkeypatch.setattr(free_space, "CHECK_S", 0.05)
     monkeypatch.setattr(sort_policy, "MARGIN_BYTES", 2 * MiB)
     limits = replace(
         LIMITS,
@@ -379,7 +379,7 @@ async def test_node_survives_a_disk_that_fills_between_two_writes_of_a_sort(
     await load(leader, keys=keys)
     await passes.until_holding()
     with monkeypatch.context() as unmeasured:
-        unmeasured.setattr(capacity.Capacity, "poll", lambda self: None)
+        unmeasured.setattr(free_space.Capacity, "poll", lambda self: None)
         await until(lambda: not leader._engine.background.capacity._is_measuring, "a measurement")
         fill(small_disk.folder_of("n1"), left_bytes=64 << 10)
         passes.hold_from_bytes = None

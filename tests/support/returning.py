@@ -19,7 +19,7 @@ from cute_logger.replication.state.commands import (
     TrimStream,
 )
 from cute_logger.replication.state.idempotency_keys import body_digest
-from cute_logger.replication.streams.disk.capacity import FLOOR_BYTES
+from cute_logger.replication.streams.disk.free_space import FLOOR_BYTES
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.wal import segment as wal_segment
 from cute_logger.testing.sim.engine.cluster import Cluster

@@ -24,8 +24,8 @@ from cute_logger.storage.indexes.values import TEXT, TRUE, Value
 
 from ...requests.problems import invalid
 from ...requests.queries import Count, OnGap, check_field_name, parse_filter
-from ...requests.reads.budget import ScanBudget
 from ...requests.reads.freshness import check_lag, stream_or_catch_up
+from ...requests.reads.scan_budget import ScanBudget
 from ..bodies import JSON
 from ..request import Request, partitions_of, public_name
 from ..responses import send

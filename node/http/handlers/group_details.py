@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from cute_logger.replication.api.monitoring.waits import ReadBudget
+from cute_logger.replication.api.monitoring.waiting_times import ReadBudget
 from cute_logger.replication.model.partitions import partition_name
 from cute_logger.replication.model.types import GroupInfo, GroupPosition, KafkaMember
 from cute_logger.replication.runtime.steps import next_step

@@ -28,7 +28,7 @@ from ...requests.names import checked_name, checked_position
 from ...requests.nulls import Null, NullAsAbsent
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery
-from ...requests.writes.routing import transact_routed
+from ...requests.writes.key_routing import transact_routed
 from ...stream_settings import RECORDS_MAX
 from ..bodies import MSGPACK, end_work
 from ..body_counts import PARTS_MAX

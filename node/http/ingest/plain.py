@@ -23,8 +23,8 @@ from ...requests.problems import Problem, invalid
 from ...requests.queries import AppendQuery
 from ...requests.reads.freshness import catch_up_before_refusing, stream_or_catch_up
 from ...requests.writes.appends import SentAppend, checked_append
+from ...requests.writes.key_routing import SEVERAL_PARTITIONS, partition_numbers
 from ...requests.writes.late_writes import check_on_leader
-from ...requests.writes.routing import SEVERAL_PARTITIONS, partition_numbers
 from ..bodies import (
     ARRAY,
     JSON,

@@ -57,8 +57,8 @@ from ..page_budget import PageBudget
 from ..problems import invalid
 from ..queries import INTEGER_MAX
 from . import pages
-from .budget import UNCOUNTED_BYTES, ScanBudget
 from .log_query import LogQuery, parse_time_ms
+from .scan_budget import UNCOUNTED_BYTES, ScanBudget
 
 ENTRY_BYTES_MAX = 32 * MiB
 """Size of one Raft entry's records above which the entry is split across pages."""

@@ -16,8 +16,8 @@ from ..admission.thresholds import TINY_BYTES
 from ..admission.time_slices import CpuShare, packed_cost_us
 from ..context import Context
 from .appends import SentAppend, checked_append, estimated_size, small_append_of
+from .key_routing import route_append
 from .late_writes import check_on_leader
-from .routing import route_append
 from .vectors import Outcome, VectorBuilder
 from .write import Write
 

@@ -21,14 +21,14 @@ from ..jobs import Jobs
 from ..reads import Reads
 from ..writes import Writes
 from .census import WAITING_MS, Census, stream_totals
-from .coverage import Coverage
 from .figures import GroupFigures, GroupMeter
 from .losses import GroupLosses
-from .names import ExportedNames, choose_pairs, choose_streams
 from .notes import coverage_note, loss_note, shortened, wait_note
 from .pairs import Pair, has_position, whole_name
 from .removals import RemovalWatcher
-from .waits import ReadBudget, WaitingTimes, WaitUnknown
+from .series_names import ExportedNames, choose_pairs, choose_streams
+from .unread_partitions import Coverage
+from .waiting_times import ReadBudget, WaitingTimes, WaitUnknown
 
 RANKED_MIN: Final = 200
 """Length of the rankings, unless more names are exported. Notes are chosen from them."""

@@ -17,9 +17,9 @@ from ...model.patterns import is_global_order
 from ...state.positions import Position
 from ...state.stream import Stream
 from ..pattern_groups import PatternGroups
-from .coverage import Coverage
 from .extents import estimated_age_ms
 from .pairs import Pair, position_names, whole_name
+from .unread_partitions import Coverage
 
 ACTIVE_MS: Final = 86_400_000
 """Time for which a group counts as active after it committed, or was caught up."""

@@ -11,11 +11,11 @@ from ...model.patterns import is_global_order
 from ...runtime.steps import next_step
 from ..jobs import Jobs
 from ..pattern_groups import REFRESH_CPU_S, REFRESH_S, PatternGroups
-from .coverage import Coverage
 from .extents import estimated_age_ms, retention_used
 from .pairs import Pair, position_names
 from .traces import Traces
-from .waits import ReadBudget, WaitingTimes, WaitUnknown
+from .unread_partitions import Coverage
+from .waiting_times import ReadBudget, WaitingTimes, WaitUnknown
 
 REFRESH_ROWS: Final = 10_000
 """Work, in positions, after which a refresh leaves the remaining pairs to the next one."""

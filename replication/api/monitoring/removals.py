@@ -32,7 +32,7 @@ from ..reads import Reads
 from ..writes import Writes
 from .extents import records_between
 from .losses import GroupLosses
-from .waits import READ_ERRORS, cursor_of
+from .waiting_times import READ_ERRORS, cursor_of
 
 logger = logging.getLogger(__name__)
 

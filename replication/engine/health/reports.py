@@ -18,7 +18,7 @@ from ...model.metrics import Counters
 from ...raft.core import RaftCore
 from ...raft.messages import Hello, Report
 from ...runtime import clock
-from ...streams.disk.capacity import Capacity
+from ...streams.disk.free_space import Capacity
 from ...streams.repair.repairs import Repairs
 from ...streams.snapshots.source_choice import PeerDistance
 from .clocks import Clocks

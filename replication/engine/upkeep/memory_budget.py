@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 
 class MemoryBudget:
-    """The room that the state has left. `api/growth.py` decides which commands need any."""
+    """The room that the state has left. `api/memory_refusals.py` says which commands need any."""
 
     def __init__(self, context: WorkContext, reports: Reports, buffer_scale: BufferScale) -> None:
         """`buffer_scale` is kept at this node's limit."""

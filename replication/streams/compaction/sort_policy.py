@@ -9,7 +9,7 @@ from cute_logger.storage.indexes.sorted_runs import SortedRuns
 
 from ...config import Limits
 from ...state.stream import Stream
-from ..disk.capacity import COPIES, Capacity
+from ..disk.free_space import COPIES, Capacity
 
 MARGIN_BYTES = 32 << 20
 """Room for appends that a sort leaves, beyond that for the appends in flight.

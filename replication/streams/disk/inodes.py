@@ -1,7 +1,8 @@
 """Free inodes, tracked so that new streams and appends are refused before a file cannot be created.
 
 The inodes that streams still need, for their folder and for unwritten segments, count as used. The
-thresholds have the effects of those for bytes (`capacity.py`), and are shares of the inode reserve:
+thresholds have the effects of those for bytes (`free_space.py`), and are shares of the inode
+reserve:
 
     short      below the reserve     new streams are refused too
     full       below a half          a snapshot is not fetched either

@@ -17,8 +17,8 @@ from cute_logger.commands.health.diagnosis import assess_survey
 from cute_logger.commands.health.survey import survey_cluster
 from cute_logger.node.http.handlers import groups as group_handlers
 from cute_logger.replication import replica
-from cute_logger.replication.api.monitoring import figures, losses, names, waits
-from cute_logger.replication.api.monitoring.waits import WaitingTimes
+from cute_logger.replication.api.monitoring import figures, losses, series_names, waiting_times
+from cute_logger.replication.api.monitoring.waiting_times import WaitingTimes
 from cute_logger.replication.engine import engine
 from cute_logger.replication.engine.health.clocks import Clocks
 from support.background import until_settled
@@ -265,7 +265,7 @@ async def test_the_oldest_partition_is_read_if_the_time_is_short(
     assert await waited_hours(node) == {"statistics": 4}
     for name in partitions:
         await log.commit_offset("statistics", name, 1)
-    monkeypatch.setattr(waits, "thread_time", itertools.count().__next__)
+    monkeypatch.setattr(waiting_times, "thread_time", itertools.count().__next__)
     monkeypatch.setattr(figures, "REFRESH_CPU_S", 1)  # one read
     assert await series(node, WAIT) == {"statistics": 2 * 3600}
 
@@ -397,7 +397,7 @@ async def test_a_name_keeps_its_series_for_an_hour_and_while_it_waits(
     assert set(await series(node, "cute_stream_size_bytes")) == {"orders", "small"}
     assert await series(node, OMITTED) == {"groups": 2, "streams": 1}
     assert await series(node, "cute_group_lag_max") == {"": 100}
-    monkeypatch.setattr(names, "KEPT_S", 0)
+    monkeypatch.setattr(series_names, "KEPT_S", 0)
     assert set(await series(node, WAIT)) == {"waiting", "third"}
     assert "large" in await series(node, "cute_stream_size_bytes")
 
@@ -407,7 +407,7 @@ async def test_a_name_keeps_its_series_for_an_hour_and_while_it_waits(
 async def test_abandoned_groups_leave_half_of_the_series_to_others(
     node, log, hours, monkeypatch, had_series
 ) -> None:
-    monkeypatch.setattr(names, "KEPT_S", 0)
+    monkeypatch.setattr(series_names, "KEPT_S", 0)
     await log.produce("orders", "a")
     for number in range(6):
         await log.commit_offset(f"abandoned-{number}", "orders", 0)

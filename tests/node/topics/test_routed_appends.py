@@ -13,7 +13,7 @@ from cute_logger.client.record import Record
 from cute_logger.common.partitioners import PARTITIONERS, partition_of
 from cute_logger.node.http.bodies import BATCHES
 from cute_logger.node.http.forward import Forwarder
-from cute_logger.node.requests.writes import routing
+from cute_logger.node.requests.writes import key_routing
 from cute_logger.node.stream_settings import RECORDS_MAX
 from support import door
 from support.waiting import until
@@ -236,7 +236,7 @@ async def test_refusal_of_a_transaction_names_the_part_as_it_was_sent(entry) -> 
 
 
 async def test_transaction_of_too_many_batches_is_refused(node, monkeypatch) -> None:
-    monkeypatch.setattr(routing, "BATCHES_MAX", 5)
+    monkeypatch.setattr(key_routing, "BATCHES_MAX", 5)
     await create_topic(node)
     body = {"appends": [{"stream": "orders", **keyed(*KEYS)}] * 2}
     await node.refused("POST", "/v1/tx", "batch_too_large", json=body)

@@ -8,7 +8,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, TxCommit
 from cute_logger.node.http.handlers import group_details
-from cute_logger.replication.api.monitoring import names
+from cute_logger.replication.api.monitoring import series_names
 from cute_logger.replication.api.monitoring.applications import Applications
 from cute_logger.replication.model.types import OffsetCommit
 from cute_logger.replication.state.positions import PositionTable
@@ -115,7 +115,7 @@ async def test_jobs_on_all_partitions_are_not_reported_between_runs(
 
 @pytest.mark.parametrize("node", [1], indirect=True)
 async def test_series_goes_to_a_loss_before_unread_partitions(node, log, monkeypatch) -> None:
-    monkeypatch.setattr(names, "KEPT_S", 0)
+    monkeypatch.setattr(series_names, "KEPT_S", 0)
     await log.delete_group("billing")
     await log.produce("stock", "item", create=True)
     await log.commit_offset("other", "stock", 0)

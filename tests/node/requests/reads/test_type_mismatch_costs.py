@@ -11,7 +11,7 @@ from urllib.parse import quote
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.node.requests.reads.budget import ScanBudget
+from cute_logger.node.requests.reads.scan_budget import ScanBudget
 from cute_logger.replication.streams.search import searches
 from cute_logger.replication.streams.search.query import Query
 

@@ -16,7 +16,7 @@ from aiokafka import AIOKafkaProducer
 from cute_logger.client import AsyncClient, Client, Count, NoMatch, Record
 from cute_logger.client.api import counts
 from cute_logger.common.where import parse_where, parse_words, where_text
-from cute_logger.node.requests.reads import budget
+from cute_logger.node.requests.reads import scan_budget
 from cute_logger.replication.api import scan_slots
 from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.streams.search import scan, search, tally
@@ -277,7 +277,7 @@ async def test_scans_give_way_to_writes_and_end_a_late_page(node, log, monkeypat
     monkeypatch.setattr(Reads, "yield_to_writes", lambda reads: turns.append(1) or give_way(reads))
     monkeypatch.setattr(scan, "PIECE_BYTES", 1)
     monkeypatch.setattr(scan_slots, "SLICE_S", 0)
-    monkeypatch.setattr(budget, "ON_LOOP_BYTES", 0)
+    monkeypatch.setattr(scan_budget, "ON_LOOP_BYTES", 0)
     assert (await log.count("logs")).total == COUNT
     assert len(turns) == COUNT // 8
     monkeypatch.setattr(search, "PAGE_S", -1)

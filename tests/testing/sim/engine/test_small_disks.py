@@ -17,7 +17,7 @@ from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.state import disk_backlog
 from cute_logger.replication.state.commands import CreateStream, DeleteStream
 from cute_logger.replication.streams.disk import given_up
-from cute_logger.replication.streams.disk.capacity import FLOOR_BYTES, FULL_SHARE
+from cute_logger.replication.streams.disk.free_space import FLOOR_BYTES, FULL_SHARE
 from cute_logger.replication.streams.disk.given_up import GivenUp
 from cute_logger.replication.streams.inspection import verification
 from cute_logger.replication.streams.inspection.export import Export
