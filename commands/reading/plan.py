@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from contextlib import aclosing
-from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from ...client import AsyncClient
 from ...client.read_budget import PAGE_RECORDS_MAX
@@ -16,8 +16,7 @@ from .ranges import Range, Ranges, absolute_offset, look_up_ranges, resolve_offs
 from .time_range import in_time_range
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReadPlan:
+class ReadPlan(NamedTuple):
     """A read of a stream or topic. Offsets apply to each partition."""
 
     start: Position
