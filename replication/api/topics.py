@@ -19,10 +19,10 @@ from ..model.partitions import (
     FIRST_SUFFIX,
     base_stream_name,
     partition_count,
-    partition_required,
     partitions_of,
     topic_partition_name,
 )
+from ..model.topic_refusal import partition_required
 from ..model.types import Append, Receipt, Routing
 from ..runtime import clock
 from ..state import settings

@@ -17,10 +17,10 @@ from ..errors import Refused
 from ..model.partitions import (
     base_stream_name,
     partition_count,
-    partition_required,
     split_partition,
     topic_partition_name,
 )
+from ..model.topic_refusal import partition_required
 from ..model.types import UNROUTED, Routing
 from ..state import settings
 from ..state.commands import (

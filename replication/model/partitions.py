@@ -12,8 +12,6 @@ from bisect import bisect_left
 from collections.abc import Container
 from typing import Final
 
-from ..errors import PartitionRequired
-
 PARTITIONS_MAX: Final = 1_000
 COPY_RECIPE: Final = "docs/reference/topics.md#copying-to-another-number-of-partitions"
 """The manual's section that messages name for a copy with another number of partitions."""
@@ -55,15 +53,6 @@ def partition_count(streams: Container[str], whole: str) -> int:
         return 1
     numbers = range(PARTITIONS_MAX)
     return bisect_left(numbers, True, 2, key=lambda at: partition_name(whole, at) not in streams)
-
-
-def partition_required(topic: str, count: int, advice: str) -> PartitionRequired:
-    """Return the refusal of a call on a topic; `advice` gives the cause and the call to use."""
-    names = [topic_partition_name(topic, number) for number in range(count)]
-    listed = ", ".join(names) if count <= 3 else f"{names[0]} to {names[-1]}"
-    refusal = PartitionRequired(f"{topic} is a topic ({listed}): {advice}", stream=topic)
-    refusal.facts["partitions"] = names
-    return refusal
 
 
 def why_not_fewer(name: str, count: int, wanted: int) -> str:
