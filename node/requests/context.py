@@ -216,14 +216,6 @@ class Context:
             raise Problem("not_ready", "this node is replaying its log", reason="recovering")
         return self.replica
 
-    def check_may_be_open(self) -> None:
-        """Raise Problem `not_ready` if this node has no root token, and its state requires one.
-
-        That lasts only while it catches up: then it stops, unless tokens were turned off since.
-        """
-        if self.replica is not None and self.replica.tokens.is_exposed:
-            raise Problem("not_ready", "this node is catching up", reason="catching_up")
-
     def vitals(self) -> Vitals:
         """Return the replica's monitoring statistics. Raises Problem `not_ready`.
 
