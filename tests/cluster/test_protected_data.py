@@ -15,7 +15,7 @@ import pytest
 from cute_logger.client import AsyncClient, Unauthenticated
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import command_of
-from support.command import cute_here
+from support.command import cute, cute_here
 from support.releases import BY_VERSION, NEWEST
 from support.waiting import DEADLINE_S, until
 
@@ -218,3 +218,61 @@ async def test_upgrade_and_rollback_with_a_root_token_and_no_tls(tmp_path: Path)
         assert await nodes.values("n2", ROOT) == [b"secret"]
         await nodes.halt("n2")
         await nodes.expect_refusal_to_run("n2")
+
+
+async def test_last_node_of_an_upgrade_never_serves_without_its_token(tmp_path: Path) -> None:
+    async with running(tmp_path, ROOT, is_old=True) as nodes:
+        for name in "n1", "n2":
+            await nodes.restart(name, ROOT)
+        await nodes.halt("n3")
+        async with AsyncClient(nodes.urls, token=ROOT) as log, asyncio.timeout(DEADLINE_S):
+            while (await log.cluster()).feature_level < 10:  # its connection raises the level
+                if nodes.processes["n3"].poll() is not None:
+                    nodes.launch("n3")
+                await asyncio.sleep(0.1)
+        assert await nodes.exit_code("n3") == 2
+        await nodes.expect_refusal_to_run("n3")  # as a service manager would restart it
+
+
+async def test_check_finds_data_that_requires_tokens(tmp_path: Path) -> None:
+    async def check() -> tuple[int, bool]:
+        data, members = nodes.data_of("n1"), f"n1=127.0.0.1:{nodes.raft['n1']}"
+        settings = (
+            f"--data={data}",
+            f"--cluster={members}",
+            f"--http=127.0.0.1:{nodes.http['n1']}",
+        )
+        done = await cute("node", "--check", "--id=n1", *settings)
+        return done.code == 2, REQUIRES_TOKENS in done.stdout.decode()
+
+    async with running(tmp_path, ROOT, count=1) as nodes:
+        nodes.kill()  # only its log requires tokens
+        assert await check() == (True, True)
+        await nodes.restart("n1", ROOT)
+        await nodes.halt("n1")  # now its checkpoint does
+        assert await check() == (True, True)
+        await nodes.restart("n1", ROOT)
+        assert (await nodes.cute("token", "off")).code == 0
+        nodes.kill()
+        assert await check() == (False, False)
+
+
+async def test_protected_stream_is_restored_into_an_open_cluster_only_on_request(
+    tmp_path: Path,
+) -> None:
+    (other := tmp_path / "other").mkdir()
+    restore = ("backup", "restore-stream", tmp_path / "backups", "salaries")
+    async with running(tmp_path, ROOT, count=1) as source, running(other, count=1) as target:
+        assert (await source.cute("backup", "create", tmp_path / "backups")).code == 0
+        refused = await target.cute(*restore, "--as=copy")
+        assert (refused.code, "--even-if-open" in refused.stderr) == (1, True), refused.stderr
+        assert b"copy" not in (await target.cute("stream", "ls")).stdout
+        assert (await target.cute(*restore, "--as=copy", "--even-if-open")).code == 0
+
+        await target.restart("n1", ROOT)
+        assert (await target.cute(*restore, "--as=guarded")).code == 0
+
+        assert (await source.cute("token", "off")).code == 0
+        await source.restart("n1")
+        assert (await source.cute("stream", "rm", "salaries", "--yes")).code == 0
+        assert (await source.cute(*restore)).code == 0

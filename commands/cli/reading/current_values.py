@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...reading.position import Position
 from ..shared.connect import is_pattern
-from ..shared.option_types import Position
-from .global_order.log import check_patterns
+from .global_order import check_patterns
 
 if TYPE_CHECKING:
     from ....client import AsyncClient, Record

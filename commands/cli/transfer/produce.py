@@ -438,13 +438,14 @@ async def _send_until_stopped(
     except RunForgotten as forgotten:
         raise forgotten.error_at(run.point or plan.start) from forgotten
     except Exception as error:
-        if not isinstance(error, WrongResumePoint) or tally.count:
+        if not isinstance(error, WrongResumePoint) or tally.count or tally.unknown:
             tally.stop_at(run.point)
         raise
     if tally.failure is not None:
         tally.stop_at(run.point)
     elif signals.number is not None:
         tally.stop_at(run.point)
+        tally.is_complete = run.has_read_all
         raise click.exceptions.Exit(128 + signals.number)
 
 
