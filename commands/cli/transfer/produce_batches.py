@@ -30,6 +30,11 @@ if TYPE_CHECKING:
 
 _UNFLUSHED_BYTES_MAX: Final = 16 * 1024 * 1024
 """Bound on the input that the producers of several partitions hold together."""
+_UNCHECKED_BYTES_MAX: Final = 2 * _UNFLUSHED_BYTES_MAX
+"""Bound on the input that waits while a resumed run checks the stored records of other partitions.
+
+A run's partitions get no further apart than `_UNFLUSHED_BYTES_MAX`.
+"""
 
 
 class Portion(NamedTuple):
@@ -71,6 +76,9 @@ class BatchedRun:
         self._read_count = 0
         self._read_checksum = self._start_checksum = zlib.crc32(os.fsencode(tally.stream))
         self._unflushed_bytes = 0
+        self._unsent: list[dict[str, Records]] = []
+        """The portions, by partition, that wait until all stored records are checked."""
+        self._unsent_bytes = 0
 
     async def send(
         self, portions: AsyncIterator[Portion], count_more: Counter, signals: StopSignals
@@ -154,9 +162,20 @@ class BatchedRun:
         shares = split_records(route, records)
         for name, resumed in self._resumed.items():
             shares[name] = resumed.skip_stored(shares.get(name, []))
-        for name, own in shares.items():
-            await self._send_records(name, own)
-        self._unflushed_bytes += portion.size
+        if any(shares.values()):
+            self._unsent.append(shares)
+            self._unsent_bytes += portion.size
+        is_checked = all(each.is_checked for each in self._resumed.values())
+        if is_checked or self._unsent_bytes > _UNCHECKED_BYTES_MAX:
+            await self._send_unsent()
+
+    async def _send_unsent(self) -> None:
+        unsent, self._unsent = self._unsent, []
+        for shares in unsent:
+            for name, own in shares.items():
+                await self._send_records(name, own)
+        self._unflushed_bytes += self._unsent_bytes
+        self._unsent_bytes = 0
         if len(self._producers) > 1 and self._unflushed_bytes > _UNFLUSHED_BYTES_MAX:
             await self._flush()
         self._tally.collect()

@@ -124,9 +124,14 @@ class ResumedPartition:
         """The beginning of the first unsettled batch."""
 
     @property
+    def is_checked(self) -> bool:
+        """True once the input has matched all stored records."""
+        return not self._skip_count
+
+    @property
     def is_caught_up(self) -> bool:
         """True once all records that the earlier run has sent are accounted for."""
-        return not self._skip_count and self.point.unsettled is None
+        return self.is_checked and self.point.unsettled is None
 
     def skip_stored(self, records: Records) -> Records:
         """Return the records after the stored ones. Raises WrongResumePoint if those differ."""

@@ -193,6 +193,16 @@ async def test_changed_rows_and_options_are_refused(client, shell, partitions: i
     assert by_key(await stored_rows(client)) == by_key(ROWS)
 
 
+async def test_no_partition_gets_records_before_all_stored_ones_are_checked(client, shell) -> None:
+    await client.create_stream("orders", partitions=2)
+    checked = PartitionPoint(count=30_000, checksum=1)
+    point = ResumePoint(partitions=(PartitionPoint(), checked))
+    lines = b"".join(b"%d:%b\n" % (number, bytes(20)) for number in range(70_000))
+    done = await shell(f"produce orders --key-sep=: --resume {point.text}", lines)
+    assert (done.code, "orders@1 differ from those" in done.stderr) == (1, True), done.stderr
+    assert not await client.read("orders", limit=1)
+
+
 async def test_refused_row_that_gets_another_key_is_not_skipped(client, shell) -> None:
     await client.create_stream("orders", {"max.message.bytes": 200}, partitions=3)
     home = await client.partition("orders", "c0")
