@@ -49,7 +49,7 @@ _GUESSED_DATE: Final = re.compile(
         | {_MONTH} [-/.\ ]? (?:\d\d?|\d{{4}})                       # SEPT2
         | \d\d? [-/.\ ]? {_MONTH} (?:[-/.\ ]? \d\d?)?               # 1-Mar
         | \d++ : \d                                                 # the ratio 3:1
-    ) (?:\s++ \d\d?:[\d:.]++)? \s*+
+    ) (?:\s++ \d\d?:[\d:.]++ (?:\s*+ [ap]m)?)? \s*+
     """,
     re.VERBOSE | re.IGNORECASE,
 )
