@@ -53,6 +53,7 @@ def fields_that_refuse_null(kind: inspect.Type) -> Iterator[str]:
 def test_only_conditions_tokens_and_restores_have_optional_fields_that_refuse_null() -> None:
     bodies = [inspect.type_info(route.body.json) for route in ROUTES if route.body]
     assert {name for body in bodies for name in fields_that_refuse_null(body)} == {
+        "BeginBody.requires_tokens",
         "JsonAppend.if",
         "JsonPart.if",
         "ResendBody.if_open",
