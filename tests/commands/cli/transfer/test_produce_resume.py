@@ -96,7 +96,13 @@ async def test_signal_leaves_a_prefix_of_a_topic(client, shell, url, number) -> 
 
 async def test_signal_after_the_last_line_advises_no_resumption(client, shell, monkeypatch) -> None:
     await client.create_stream("orders")
-    monkeypatch.setattr(BatchedRun, "_check_end", lambda _: signal.raise_signal(signal.SIGINT))
+    send_portions = BatchedRun._send_portions
+
+    async def interrupted_at_the_end(self, portions, count_more, signals) -> None:
+        await send_portions(self, portions, count_more, signals)
+        signals._receive(signal.SIGINT)
+
+    monkeypatch.setattr(BatchedRun, "_send_portions", interrupted_at_the_end)
     done = await shell("produce orders", LINES)
     assert (done.code, done.stderr) == (130, "cute: the whole input is stored\n")
     assert await stored_lines(client) == LINES.split()
