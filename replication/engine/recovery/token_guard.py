@@ -56,12 +56,23 @@ class TokenGuard:
         self._was_protected = recovered.folder.was_protected
         self._peers: dict[str, bool] = {}
         """Whether each peer has a root token, if its `Hello` tells that."""
+        self.settled_mode = self._find_settled_mode()
+        """The mode in which no change is due and nothing is exposed, if there is one.
+
+        The engine compares with it at each step, which is cheaper than asking.
+        """
+
+    def _find_settled_mode(self) -> TokenMode | None:
+        if self.has_root_token:
+            return TokenMode.REQUIRED
+        return None if self._was_protected or any(self._peers.values()) else TokenMode.OPEN
 
     def on_introduced(self, peer: str, hello: Hello) -> None:
         if hello.level >= levels.TOKEN_MODES:
             self._peers[peer] = bool(hello.root_proofs)
         else:
             self._peers.pop(peer, None)
+        self.settled_mode = self._find_settled_mode()
 
     def members_without_token(self) -> list[str]:
         """Return the members, including this node, that are known to have no root token."""
