@@ -196,7 +196,7 @@ def _use(value: Any) -> None:
         try:
             _create(parse_stream_config(config))
         except StreamConfigError as error:
-            _check_problem(streams._refusal(error))
+            _check_problem(streams.config_refusal(error))
     elif isinstance(value, cluster.MemberBody):
         cluster._raft_address(value.raft, is_open=True)
         parse_address(value.raft)
