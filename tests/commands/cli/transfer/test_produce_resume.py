@@ -11,6 +11,7 @@ from collections import defaultdict
 import pytest
 
 from cute_logger.client import AsyncClient, OutcomeUnknown
+from cute_logger.commands.cli.transfer import produce_batches
 from cute_logger.commands.cli.transfer.produce_batches import BatchedRun
 from cute_logger.commands.cli.transfer.produce_resume import (
     PartitionPoint,
@@ -221,7 +222,10 @@ async def test_refused_row_that_gets_another_key_is_not_skipped(client, shell) -
     assert by_key(await stored_rows(client)) == by_key([*ROWS, corrected])
 
 
-async def test_short_input_leaves_a_point_for_unknown_outcomes(client, shell, lose_answer) -> None:
+async def test_short_input_leaves_a_point_for_unknown_outcomes(
+    client, shell, lose_answer, monkeypatch
+) -> None:
+    monkeypatch.setattr(produce_batches, "_UNCHECKED_BYTES_MAX", 0)  # or nothing would be sent
     await client.create_stream("orders", {"max.message.bytes": 200}, partitions=3)
     rows = [("c0", "x" * 300), *(row for row in ROWS if row[0] != "c0")]
     line = f"{KEYED} --resume {point_in((await shell(KEYED, csv_of(rows))).stderr)}"
