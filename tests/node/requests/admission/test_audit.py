@@ -176,7 +176,8 @@ async def test_admin_operations_are_audited(node: Any) -> None:
             if await notes(node) == before:
                 unnoted.append(route)
     assert unnoted == [
-        "GET /v1/clients",  # changes nothing, and shows no secret
+        "POST /v1/streams/{stream}/preview",  # changes nothing, and shows no secret
+        "GET /v1/clients",  # likewise
         "GET /v1/tokens",  # likewise
         "POST /v1/backup",  # is in the stream `_backups`; the copying was noted
         "POST /v1/backup/verification",  # likewise, in `_backups.verified`
