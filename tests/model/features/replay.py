@@ -126,5 +126,6 @@ def _compare(what: str, partition: Partition, records: list[Record]) -> list[int
     rows = [Row(r.offset, r.key, r.value, tuple(r.header_list), r.timestamp) for r in records]
     expect(what, rows, [each.row for each in partition.entries if each.row.offset in offsets])
     partition.allow_removals()
-    needed = (each.row.offset for each in partition.entries if not each.may_be_compacted)
+    own = partition.entries[partition.first :]  # a restored stream never had the earlier ones
+    needed = (each.row.offset for each in own if not each.may_be_compacted)
     return [offset for offset in needed if offset not in offsets]
