@@ -50,6 +50,8 @@ ROUNDS = extent(25, 200)
 CLIENTS = 8
 """Number of clients that connect and leave at once in a round."""
 LONG_MS = 30_000
+ABSENT_PORT = 1
+"""The port of a member that is not running; `free_ports` never gives it to a node."""
 LARGE = Random(0).randbytes(150_000).hex().encode()
 
 
@@ -157,9 +159,6 @@ def peer_request(chance: Random, wait_ms: int) -> tuple[str, bytes]:
     """Return a `Hello`; that of n3, a member that is not running, is admitted."""
     sender, target = chance.choice(("n3", "n3", "n9")), chance.choice(("n1", "n2"))
     return f"{sender} to {target}", hello(sender, target)
-
-
-(ABSENT_PORT,) = free_ports(1)
 
 
 class Protocol(NamedTuple):
