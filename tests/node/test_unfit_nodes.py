@@ -21,6 +21,7 @@ import pytest
 from yarl import URL
 
 from cute_logger.client import AsyncClient
+from cute_logger.client.api import reads
 from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.client.transport.links.http import HttpPool
 from cute_logger.common.tls.handshakes import stop_listening
@@ -213,6 +214,7 @@ async def test_long_poll_does_not_wait_again_at_a_fitter_node(
         return request(pool, method, url, address, **more)
 
     monkeypatch.setattr(HttpPool, "request", record)
+    monkeypatch.setattr(reads, "monotonic", lambda: 0.0)  # no time passes before the first request
     async with AsyncClient(fault.urls) as new:
         assert [each.value for each in await new.read("s", 1, wait_ms=300)] == [b"new"]
     assert waits_ms[:2] == [300, 0]
