@@ -7,9 +7,9 @@ from typing import TypeAlias
 
 from msgspec import UNSET
 
-from cute_logger.client import Record
 from cute_logger.client.api.record_filter import RecordFilter
 from cute_logger.client.global_order.options import Headers
+from cute_logger.client.record import Record
 from cute_logger.common.contains import contains_filter, excluded_texts
 from cute_logger.common.headers import to_stored
 from cute_logger.common.type_mismatch import TypeMismatch

@@ -14,8 +14,9 @@ from typing import Any, Final
 
 import msgspec
 
-from cute_logger.client import AsyncClient, CuteError
 from cute_logger.client.api.backups import BackupCalls, RestoreStep
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import CuteError
 from cute_logger.replication.model.restores import Piece, RestoreProgress, StreamOutline
 from cute_logger.replication.state.restores import IDLE_MS
 

@@ -16,8 +16,10 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import groupby, islice
 
-from cute_logger.client import AsyncClient, CuteError, StreamInfo
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import CuteError
 from cute_logger.client.internal import require_latest_state
+from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.partitions import stored_name
 from cute_logger.client.protocol.wire import PATTERN
 from cute_logger.replication.model.partitions import base_stream_name, partitions_of

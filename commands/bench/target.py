@@ -7,8 +7,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from typing import Protocol
 
-from cute_logger.client import AsyncClient, BatchingProducer
+from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import allow_many_producers
+from cute_logger.client.producer.producer import BatchingProducer
 
 from .case import Case
 

@@ -16,8 +16,8 @@ from typing import Final, Self, TypeAlias
 import lz4.block  # type: ignore[import-untyped]  # it ships no types
 import msgspec
 
-from cute_logger.client import Record
 from cute_logger.client.partitions import topic_name
+from cute_logger.client.record import Record
 from cute_logger.common.headers import from_stored, to_stored
 from cute_logger.common.units import MiB
 from cute_logger.storage.compaction.newest_offsets import KEY_BYTES_MAX, key_digest

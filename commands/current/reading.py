@@ -12,9 +12,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.global_order.pages import in_pieces
 from cute_logger.client.partitions import first_partition
+from cute_logger.client.record import Record
 from cute_logger.client.tail.tail import OnGap
 
 from ..admin.state_streams import is_compacted

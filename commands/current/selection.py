@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api.record_filter import record_filter
+from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import caller_of
 from cute_logger.client.partitions import first_partition, topic_name
+from cute_logger.client.record import Record
 
 UNBOUNDED = range(-(2**63), 2**63)
 

@@ -15,7 +15,7 @@ from typing import Final, Self
 
 import msgspec
 
-from cute_logger.client import Record
+from cute_logger.client.record import Record
 from cute_logger.common.headers import HeadersView, pairs_to_json
 from cute_logger.common.units import MiB
 from cute_logger.storage.spooled_merge import SpooledMerge

@@ -12,9 +12,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from cute_logger.client import Record
 from cute_logger.client.protocol.wire import json_shape
-from cute_logger.client.record import TIMESTAMP_MAX, known_ms
+from cute_logger.client.record import TIMESTAMP_MAX, Record, known_ms
 from cute_logger.common.headers import to_mapping
 from cute_logger.common.moments import due_header
 

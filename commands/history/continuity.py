@@ -13,14 +13,9 @@ from typing import NamedTuple
 
 import xxhash
 
-from cute_logger.client import (
-    AsyncClient,
-    Forbidden,
-    GroupPosition,
-    Lease,
-    LeaseLost,
-    UnknownStream,
-)
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import Forbidden, LeaseLost, UnknownStream
+from cute_logger.client.models.groups import GroupPosition, Lease
 from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.replication.model.partitions import split_partition
 

@@ -15,16 +15,12 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from cute_logger.client import (
-    AsyncClient,
-    Forbidden,
-    Page,
-    Record,
-    SessionLost,
-    UnknownGroup,
-)
 from cute_logger.client.api.partial_results import RETENTION
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import Forbidden, SessionLost, UnknownGroup
 from cute_logger.client.internal import set_default_consistency
+from cute_logger.client.models.streams import Page
+from cute_logger.client.record import Record
 
 from ..admin.state_streams import is_compacted
 from ..backup.location import BackupLocation, Folder

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from cute_logger.client import Record
+from cute_logger.client.record import Record
 from cute_logger.common.headers import HeadersView
 
 from .catalog import Catalog, DataFile, HistoryError, file_checksum

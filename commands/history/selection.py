@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from cute_logger.client import Record
+from cute_logger.client.record import Record
 from cute_logger.common.units import count_text
 
 from ..backup.catalog import time_text

@@ -14,9 +14,12 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
-from cute_logger.client import AsyncClient, LeaseLost, OffsetTrimmed, Page, Record, StreamInfo
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import LeaseLost, OffsetTrimmed
 from cute_logger.client.internal import caller_of, default_timeout_s
+from cute_logger.client.models.streams import Page, StreamInfo
 from cute_logger.client.partitions import first_partition
+from cute_logger.client.record import Record
 from cute_logger.client.transport.calls.transfer_size import TransferSize
 
 from .catalog import Catalog, Commit, DataFile, LastRecord, MissingFile

@@ -8,8 +8,10 @@ from heapq import heapify, heappop, heappush
 from math import inf
 from typing import NamedTuple, TypeAlias
 
-from cute_logger.client import Page, Record, SearchPage
 from cute_logger.client.errors import BeyondHighWatermark
+from cute_logger.client.models.indexes import SearchPage
+from cute_logger.client.models.streams import Page
+from cute_logger.client.record import Record
 
 from .pages import Found, OnNote
 

@@ -19,12 +19,13 @@ from heapq import nsmallest
 from math import inf
 from typing import Any, NamedTuple
 
-from cute_logger.client import Page, Record
 from cute_logger.client.aio.concurrency import REQUESTS_MAX, run_together
 from cute_logger.client.api.read_options import PageSize, pages_of_size
 from cute_logger.client.api.reads import BATCHES_FROM_RECORDS, PAGE_BYTES
 from cute_logger.client.errors import CuteError
+from cute_logger.client.models.streams import Page
 from cute_logger.client.read_budget import PAGE_RECORDS_MAX
+from cute_logger.client.record import Record
 from cute_logger.client.record_memory import RECORD_BYTES, split_by_memory
 from cute_logger.client.transport.calls.transfer_size import TransferWindow
 from cute_logger.common.units import MiB

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Any, TypeAlias
 
-from ...client import Page, Record
+from ...client.models.streams import Page
+from ...client.record import Record
 
 Filters: TypeAlias = Mapping[str, Any]
 """The client's options that select records; empty to select all."""

@@ -6,7 +6,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
 
-from ...client import AsyncClient
+from ...client.async_client import AsyncClient
 from ...client.read_budget import PAGE_RECORDS_MAX
 from .merge import merge_by_time
 from .merge_budget import MergeBudget

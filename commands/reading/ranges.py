@@ -7,8 +7,8 @@ from contextlib import aclosing
 from math import inf
 from typing import NamedTuple
 
-from ...client import AsyncClient
 from ...client.aio.concurrency import for_each
+from ...client.async_client import AsyncClient
 from .pages import Filters, OnNote
 
 _LOOKUPS_MAX = 8

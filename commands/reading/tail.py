@@ -6,10 +6,11 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 
-from ...client import AsyncClient, Page
 from ...client.api.read_options import pages_of_size
+from ...client.async_client import AsyncClient
 from ...client.errors import Gap, Refused
 from ...client.internal import tail_partition
+from ...client.models.streams import Page
 from ...client.read_budget import PageDecoder
 from ...client.tail.tail import OnGap
 from .merge_budget import largest_page

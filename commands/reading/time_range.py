@@ -7,9 +7,10 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
-from ...client import AsyncClient, Page
 from ...client.api.read_options import next_page_size
 from ...client.api.reads import PAGE_BYTES
+from ...client.async_client import AsyncClient
+from ...client.models.streams import Page
 from ...common.units import MiB
 from .pages import OnNote, ReadPages, StreamReplaced
 from .position import Position

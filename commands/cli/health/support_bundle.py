@@ -19,7 +19,7 @@ from typing import Any, Final
 import aiohttp
 import click
 
-from cute_logger.client import CuteError
+from cute_logger.client.errors import CuteError
 from cute_logger.common.plain_text import read_plain
 from cute_logger.node.config import SETTINGS
 from cute_logger.replication.levels import build_version

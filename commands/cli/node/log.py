@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import click
 from msgspec.structs import astuple
 
-from ....client import Record
+from ....client.record import Record
 from ....common.headers import from_stored
 from ....replication.engine.recovery.fenced_folder import fence_of
 from ....replication.streams.inspection.dump import Dump, Row, Selection, UnknownName

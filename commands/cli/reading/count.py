@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from ....client import AsyncClient, Count
+from ....client.async_client import AsyncClient
+from ....client.models.counts import Count
 from ....common.filter_hints import similar_field
 from ....common.log_levels import LEVELS, normalized_level
 from ....common.moments import moment_text

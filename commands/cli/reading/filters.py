@@ -11,7 +11,8 @@ from typing import Any
 
 import click
 
-from ....client import AsyncClient, CuteError
+from ....client.async_client import AsyncClient
+from ....client.errors import CuteError
 from ....client.internal import caller_of, partial_results
 from ....common.contains import excluded_texts
 from ....common.filter_hints import SAMPLE_BYTES, SAMPLE_RECORDS, filter_hints

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from cute_logger.client import Page
 from cute_logger.client.errors import Gap, OffsetTrimmed
+from cute_logger.client.models.streams import Page
 from cute_logger.commands.reading.pages import ReadPages
 
 skip_gaps_option = click.option(

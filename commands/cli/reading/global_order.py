@@ -14,11 +14,14 @@ from typing import Any, Literal
 
 import click
 
-from cute_logger.client import AsyncClient, CuteError, LogPage, Record
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import CuteError
 from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
 from cute_logger.client.global_order.pages import in_pieces
+from cute_logger.client.models.log import LogPage
 from cute_logger.client.parameters.arguments import checked_patterns
 from cute_logger.client.partitions import topic_name
+from cute_logger.client.record import Record
 
 from ...reading.position import Position
 

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from ....client import Record
+from ....client.record import Record
 from ....common.log_levels import normalized_level
 from ....common.where import FieldTerm, TermLiteral
 from ..shared.output import DIM, ColoredText, Paint, colorizer, escape_controls

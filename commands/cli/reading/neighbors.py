@@ -12,11 +12,12 @@ from typing import Any, Final, NamedTuple
 import click
 from msgspec.structs import replace
 
-from ....client import AsyncClient, Record
 from ....client.api.read_options import PAGE_RECORDS
 from ....client.api.reads import PAGE_BYTES
+from ....client.async_client import AsyncClient
 from ....client.errors import OffsetTrimmed, Refused
 from ....client.partitions import first_partition
+from ....client.record import Record
 from ....common.units import KiB, MiB
 
 FILTER_DISTANCE: Final = 100_000

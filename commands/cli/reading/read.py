@@ -14,12 +14,13 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from ....client import AsyncClient, Record
+from ....client.async_client import AsyncClient
 from ....client.errors import BeyondHighWatermark, Gap, OffsetTrimmed
 from ....client.internal import set_default_consistency
 from ....client.partitions import first_partition
 from ....client.protocol.wire import json_shape
 from ....client.read_budget import ReadBudget
+from ....client.record import Record
 from ....client.tail.tail import OnGap
 from ....common.moments import END_MS
 from ....common.units import MiB

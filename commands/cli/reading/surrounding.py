@@ -10,8 +10,9 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from ....client import AsyncClient, Record
+from ....client.async_client import AsyncClient
 from ....client.partitions import first_partition, topic_name
+from ....client.record import Record
 from ....common.where import FieldTerm, TermLiteral, parse_where, source_named
 from .neighbors import NeighborReader, Source, offset_of
 

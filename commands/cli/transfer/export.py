@@ -9,8 +9,9 @@ from functools import partial
 import click
 import msgspec
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.partitions import stored_name
+from cute_logger.client.record import Record
 from cute_logger.client.tail.tail import OnGap
 
 from ...reading.pages import Found, ReadPages

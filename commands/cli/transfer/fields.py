@@ -10,8 +10,7 @@ from typing import IO, Final
 import click
 import msgspec
 
-from cute_logger.client import Record
-from cute_logger.client.record import known_ms
+from cute_logger.client.record import Record, known_ms
 from cute_logger.common.moments import LocalTimeMode, looks_like_seconds, moment_text
 from cute_logger.common.written_dates import DateOrder
 from cute_logger.node.json_fields import field_ms, field_text, raw_fields

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import click
 import msgspec
 
-from cute_logger.client import Record
+from cute_logger.client.record import Record
 from cute_logger.storage.spooled_merge import SpooledMerge
 
 from ...backup.location import parse_location

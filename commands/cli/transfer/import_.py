@@ -13,7 +13,7 @@ from itertools import count
 
 import click
 
-from cute_logger.client import StreamExists
+from cute_logger.client.errors import StreamExists
 from cute_logger.common.partitioners import Partitioner
 from cute_logger.common.units import count_text
 

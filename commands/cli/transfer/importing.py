@@ -13,11 +13,12 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from cute_logger.client import AsyncClient, Record, StreamInfo
+from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import key_route, require_latest_state, treat_trace_headers_as_data
+from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.partitions import stored_name
 from cute_logger.client.protocol.wire import MalformedResponse, decode_record
-from cute_logger.client.record import build_record
+from cute_logger.client.record import Record, build_record
 from cute_logger.client.transport.routes import Route
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
 from cute_logger.common.partitioners import DEFAULT_PARTITIONER, Partitioner

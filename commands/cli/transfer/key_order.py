@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import click
 import xxhash
 
-from cute_logger.client import Record
+from cute_logger.client.record import Record
 from cute_logger.common.units import quote_short
 from cute_logger.replication.model.partitions import COPY_RECIPE
 

@@ -11,7 +11,7 @@ from typing import Final
 import click
 from msgspec.structs import replace
 
-from cute_logger.client import Record
+from cute_logger.client.record import Record
 from cute_logger.node.json_fields import raw_fields
 from cute_logger.node.log_lines.unicode import as_utf_8
 

@@ -13,12 +13,9 @@ from typing import Any, get_args
 
 import click
 
-from ....client import (
-    AsyncClient,
-    CuteError,
-    Record,
-    StreamExists,
-)
+from ....client.async_client import AsyncClient
+from ....client.errors import CuteError, StreamExists
+from ....client.record import Record
 from ....common.written_dates import DateOrder
 from ....replication.model.partitions import base_stream_name
 from ...admin.calls import advisory

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import click
 import msgspec
 
-from ....client import Record
 from ....client.errors import IdempotencyConflict
 from ....client.internal import resend_batch
 from ....client.producer.producer_pool import PRODUCER_LOST
 from ....client.producer.stored_prefix import StoredPrefix, UnsettledBatches
+from ....client.record import Record
 from ....common.units import count_text
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass, field
 
 import click
 
-from ....client import CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
 from ....client.aio.iterators import mark_retrieved
+from ....client.errors import CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
 from ..shared.changes import print_note
 from ..shared.output import print_json
 from .produce_resume import ResumePoint

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.partitions import first_partition
+from cute_logger.client.record import Record
 
 from ..reading.gaps import pages_skipping_gaps
 

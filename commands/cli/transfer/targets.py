@@ -8,17 +8,12 @@ from contextlib import suppress
 import click
 import xxhash
 
-from cute_logger.client import (
-    AsyncClient,
-    ConditionFailed,
-    IdempotencyConflict,
-    Receipt,
-    Record,
-    StreamInfo,
-    UnknownIdempotencyKey,
-)
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import ConditionFailed, IdempotencyConflict, UnknownIdempotencyKey
 from cute_logger.client.internal import default_timeout_s
+from cute_logger.client.models.streams import Receipt, StreamInfo
 from cute_logger.client.partitions import first_partition, stored_name
+from cute_logger.client.record import Record
 from cute_logger.client.transport.calls.transfer_size import TransferSize
 
 from ...admin.state_streams import is_compacted

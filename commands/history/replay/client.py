@@ -8,12 +8,15 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
-from cute_logger.client import AsyncClient, Client, LogPage, Page, StreamInfo
 from cute_logger.client.api.partial_results import PartialResults
 from cute_logger.client.api.read_options import ReadOptions
+from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.global_order.pages import ReadPages
 from cute_logger.client.global_order.topic_reads import TopicPages
+from cute_logger.client.models.log import LogPage
+from cute_logger.client.models.streams import Page, StreamInfo
+from cute_logger.client.sync_client import Client
 
 from ...backup.location import BackupLocation, InvalidLocation, parse_location
 from ..cluster import Cluster

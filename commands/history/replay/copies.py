@@ -10,10 +10,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic
 
-from cute_logger.client import CuteError, LogGap, Page, Record
 from cute_logger.client.api.read_options import PAGE_RECORDS, ReadOptions
-from cute_logger.client.errors import OffsetTrimmed, Refused, Unavailable, UnknownStream
+from cute_logger.client.errors import CuteError, OffsetTrimmed, Refused, Unavailable, UnknownStream
+from cute_logger.client.models.log import LogGap
+from cute_logger.client.models.streams import Page
 from cute_logger.client.partitions import stored_name
+from cute_logger.client.record import Record
 from cute_logger.replication.model.partitions import split_partition
 from cute_logger.storage.errors import StorageError
 

@@ -26,8 +26,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
-from cute_logger.client import Record
-from cute_logger.client.record import NO_HEADERS
+from cute_logger.client.record import NO_HEADERS, Record
 from cute_logger.common.headers import to_mapping
 
 from ...backup.location import PART_BYTES

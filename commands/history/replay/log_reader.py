@@ -12,13 +12,13 @@ from datetime import datetime
 from functools import partial
 from time import monotonic
 
-from cute_logger.client import LogGap, LogPage, StreamInfo
 from cute_logger.client.api.read_options import to_epoch_ms
 from cute_logger.client.errors import Gap, UnknownStream
 from cute_logger.client.global_order.options import LogOptions, time_text
 from cute_logger.client.global_order.source import ReadLogPage
 from cute_logger.client.internal import all_gaps
-from cute_logger.client.models.log import stream_number
+from cute_logger.client.models.log import LogGap, LogPage, stream_number
+from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.parameters.arguments import checked_patterns
 from cute_logger.client.partitions import stored_name
 

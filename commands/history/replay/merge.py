@@ -18,11 +18,18 @@ from math import inf
 from operator import attrgetter
 from typing import NamedTuple
 
-from cute_logger.client import LogGap, LogPage, Record
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.internal import batches_of
-from cute_logger.client.models.log import TRIMMED_ENTRY, TRIMMED_PART, position_after, stream_number
+from cute_logger.client.models.log import (
+    TRIMMED_ENTRY,
+    TRIMMED_PART,
+    LogGap,
+    LogPage,
+    position_after,
+    stream_number,
+)
 from cute_logger.client.partitions import stored_name
+from cute_logger.client.record import Record
 from cute_logger.storage.errors import StorageError
 
 from ...record_filters import Predicate

@@ -9,8 +9,8 @@ from contextlib import suppress
 from math import inf
 from typing import NamedTuple
 
-from cute_logger.client import Record
 from cute_logger.client.models.log import stream_number
+from cute_logger.client.record import Record
 from cute_logger.storage.errors import StorageError
 
 from ...record_filters import ALL_TIMES

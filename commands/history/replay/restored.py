@@ -13,10 +13,11 @@ from contextlib import suppress
 from itertools import islice, takewhile
 from typing import NamedTuple
 
-from cute_logger.client import BeyondHighWatermark, LogGap, OffsetTrimmed, Record, UnknownStream
 from cute_logger.client.api.read_options import ReadOptions
+from cute_logger.client.errors import BeyondHighWatermark, OffsetTrimmed, UnknownStream
 from cute_logger.client.global_order.options import LogOptions
-from cute_logger.client.models.log import stream_number
+from cute_logger.client.models.log import LogGap, stream_number
+from cute_logger.client.record import Record
 
 from ...record_filters import ALL_TIMES
 from ..cluster import Cluster

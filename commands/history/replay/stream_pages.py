@@ -12,10 +12,10 @@ from itertools import islice
 from operator import attrgetter
 from time import monotonic
 
-from cute_logger.client import Page, Record
 from cute_logger.client.api.read_options import ReadOptions, to_epoch_ms
 from cute_logger.client.errors import Gap, OffsetTrimmed, Refused
-from cute_logger.client.models.streams import READ_BYTES
+from cute_logger.client.models.streams import READ_BYTES, Page
+from cute_logger.client.record import Record
 from cute_logger.common.type_mismatch import TypeMismatch
 
 from ...admin.state_streams import is_compacted

@@ -12,9 +12,10 @@ from typing import Any
 
 import click
 
-from cute_logger.client import AsyncClient, SearchPage
 from cute_logger.client.api.terms import TypedTerm
+from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import no_record_has_field
+from cute_logger.client.models.indexes import SearchPage
 from cute_logger.common.where import Comparison, FieldTerm, Groups, TermLiteral, source_named
 
 from ....reading.merge import merge_by_time
