@@ -11,12 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from math import inf
 from time import monotonic, time
 from typing import Any, Literal, TypeAlias
+
+import msgspec
 
 from ...common.moments import moment_text
 from ..errors import CuteError, Gap, OffsetTrimmed, Refused, UnknownStream
@@ -50,8 +51,7 @@ _WARNED_MAX = 100
 _ADVICE = "use `cute read --history` or HistoryClient"
 
 
-@dataclass(slots=True)
-class _Trim:
+class _Trim(msgspec.Struct):
     """The facts about a trimmed stream; None until they are needed."""
 
     info: StreamInfo

@@ -6,10 +6,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import aclosing
-from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any, Protocol
 
+import msgspec
 from msgspec.structs import replace
 
 from ...common.units import MiB
@@ -42,17 +42,15 @@ class OpenTail(Protocol):
         """Return a tail from the lease's offset on, whose requests wait for records or not."""
 
 
-@dataclass(slots=True)
-class _Buffer:
+class _Buffer(msgspec.Struct):
     """The rest of a partition's current page."""
 
     partition: str
     records: deque[Record]
-    drained: asyncio.Event = field(default_factory=asyncio.Event)
+    drained: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 
 
-@dataclass(slots=True)
-class _Unwatched:
+class _Unwatched(msgspec.Struct):
     """A partition that is read only while it is known to have records."""
 
     tail: Tail

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from itertools import chain, islice, repeat
+
+import msgspec
 
 from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
@@ -56,8 +57,7 @@ class _SingleRecords:
         return self.futures
 
 
-@dataclass(slots=True)
-class Share:
+class Share(msgspec.Struct):
     """The records of a topic's batch that are sent to one partition as one batch."""
 
     positions: Sequence[int]
@@ -65,11 +65,10 @@ class Share:
     outcome: Outcome | None = None
 
 
-@dataclass(slots=True, eq=False)
-class PendingBatch:
+class PendingBatch(msgspec.Struct, eq=False):
     closed_at: float = 0.0
     """Time at which the batch was closed, seconds of the monotonic clock."""
-    rows: list[RecordRow | bytes] = field(default_factory=list)
+    rows: list[RecordRow | bytes] = msgspec.field(default_factory=list)
     """The records, until they are packed."""
     size: int = 0
     """Size of the records in bytes, to within a few for each."""
@@ -81,7 +80,7 @@ class PendingBatch:
     joined_count: int = 1
     """Number of closed batches of which this one consists."""
     _packed: PackedBody | None = None
-    _senders: list[_SingleRecords | BulkPart] = field(default_factory=list)
+    _senders: list[_SingleRecords | BulkPart] = msgspec.field(default_factory=list)
     """The holders of the records' futures, in the order of the records."""
     _singles: _SingleRecords | None = None
     """The last item of `_senders` if that is a `_SingleRecords`, to which the next single record is

@@ -15,8 +15,9 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from time import monotonic
+
+import msgspec
 
 from ..errors import (
     IdempotencyConflict,
@@ -57,8 +58,7 @@ process has taken the sequence.
 """
 
 
-@dataclass(slots=True)
-class RegisteredProducer:
+class RegisteredProducer(msgspec.Struct):
     """A producer id and epoch, with the next sequence in each stream."""
 
     id: int
@@ -67,8 +67,8 @@ class RegisteredProducer:
     """Id of the cluster that issued `id`. In a different cluster the same id would identify a
     different producer.
     """
-    _sequences: dict[str, int] = field(default_factory=dict)
-    _process: int = field(default_factory=current_process_id)
+    _sequences: dict[str, int] = msgspec.field(default_factory=dict)
+    _process: int = msgspec.field(default_factory=current_process_id)
 
     @property
     def is_inherited(self) -> bool:

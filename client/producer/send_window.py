@@ -25,9 +25,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
 from time import monotonic
 from typing import Protocol
+
+import msgspec
 
 from ..errors import (
     CuteError,
@@ -59,13 +60,12 @@ class SendBatch(Protocol):
     async def __call__(self, stream: str, body: bytes, attempts: Attempts) -> Receipt: ...
 
 
-@dataclass(slots=True, eq=False)
-class _InFlightBatch:
+class _InFlightBatch(msgspec.Struct, eq=False):
     batch: PendingBatch
     stamp: tuple[int, int, int]
     started_at: float
     attempts: Attempts
-    is_oldest: asyncio.Event = field(default_factory=asyncio.Event)
+    is_oldest: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
     task: asyncio.Task[Receipt | CuteError] | None = None
     is_held: bool = False
     """True while the batch waits to be resent, because it has overtaken an earlier one."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import msgspec
 
 from ..errors import Refused
@@ -31,8 +29,7 @@ class UnsettledBatches(msgspec.Struct, array_like=True, frozen=True):
         return msgspec.structs.replace(self, sequence=self.sequence + 1, counts=self.counts[1:])
 
 
-@dataclass(slots=True)
-class StoredPrefix:
+class StoredPrefix(msgspec.Struct):
     """The progress of a producer that sends nothing after a failure, and so leaves no holes."""
 
     count: int = 0

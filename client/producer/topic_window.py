@@ -13,10 +13,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 from typing import Final, TypeAlias
+
+import msgspec
 
 from ..aio.concurrency import cancel_tasks
 from ..errors import CuteError, OutcomeUnknown
@@ -39,8 +40,7 @@ FindRoute: TypeAlias = Callable[[float, float], Awaitable[Route]]
 """A function that returns the topic's route, given a deadline and the time of a batch's close."""
 
 
-@dataclass(slots=True)
-class _SplitBatch:
+class _SplitBatch(msgspec.Struct):
     batch: PendingBatch
     shares: list[Share]
 

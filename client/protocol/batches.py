@@ -18,7 +18,6 @@ import sys
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cache
 from itertools import repeat, starmap
 from typing import Any, TypeAlias, cast
@@ -203,8 +202,7 @@ def _decode_rows(batch: bytes) -> list[_PackedRow]:
 # --- reading
 
 
-@dataclass(slots=True)
-class Cut:
+class Cut(msgspec.Struct):
     """The records to decode from received batches: offsets in [start, end), limited by record count
     and by size.
     """

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, KeysView, Sequence
 from copy import deepcopy
-from dataclasses import dataclass
 from typing import Literal, TypeAlias, get_args
+
+import msgspec
 
 from ..errors import NoLeader
 from ..parameters.arguments import checked_choice, checked_items
@@ -44,8 +45,7 @@ PAGE_LAG_S = 0.5
 """Time after a commit within which a node's pushed pages must include it, with `read_from`."""
 
 
-@dataclass(slots=True)
-class Endpoint:
+class Endpoint(msgspec.Struct):
     """The facts about one URL. Only `Endpoints` changes them."""
 
     url: str
@@ -113,8 +113,7 @@ class Endpoint:
         return int(self.knows_no_leader or self.is_cut_off)
 
 
-@dataclass(frozen=True, slots=True)
-class Probe:
+class Probe(msgspec.Struct, frozen=True):
     """The result of a probe to which a node has responded."""
 
     latency_s: float

@@ -9,6 +9,8 @@ from math import inf
 from time import monotonic
 from typing import Final
 
+import msgspec
+
 from ...common.partitioners import Partitioner, hash_keys, partition_of
 from ..errors import Forbidden, Unavailable
 from ..models.decoding import Decoder
@@ -50,12 +52,11 @@ class Route:
 _route_from = Decoder(Route)
 
 
-@dataclass(slots=True)
-class _Topic:
+class _Topic(msgspec.Struct):
     route: Route | None = None
     """The route with which the client may append; None until one is needed."""
     requested_at: float = -inf
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lock: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
     """Held during a request for the route, which concurrent appends share."""
 
     def fresh_route(self, since: float) -> Route | None:

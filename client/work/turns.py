@@ -18,8 +18,9 @@ import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from time import monotonic
+
+import msgspec
 
 from ..host.uptime import uptime_s
 from .job import Job
@@ -34,8 +35,7 @@ POLL_S = 0.005
 """Interval at which a worker checks whether its turn has come."""
 
 
-@dataclass(slots=True, eq=False)
-class Turn:
+class Turn(msgspec.Struct, eq=False):
     """A worker's place in the queue."""
 
     last_attempt: Job | None

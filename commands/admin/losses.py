@@ -11,6 +11,8 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
+import msgspec
+
 from ...client.internal import (
     count_open_letters,
     dead_letter_pages,
@@ -92,18 +94,16 @@ class Loss:
 NO_LOSS: Final = Loss(0, {})
 
 
-@dataclass(slots=True)
-class _GroupLosses:
-    groups: set[str] = field(default_factory=set)
-    unread: Counter[str] = field(default_factory=Counter)
-    worst_case: Counter[str] = field(default_factory=Counter)
-    open_jobs: Counter[str] = field(default_factory=Counter)
+class _GroupLosses(msgspec.Struct):
+    groups: set[str] = msgspec.field(default_factory=set)
+    unread: Counter[str] = msgspec.field(default_factory=Counter)
+    worst_case: Counter[str] = msgspec.field(default_factory=Counter)
+    open_jobs: Counter[str] = msgspec.field(default_factory=Counter)
 
 
-@dataclass(slots=True)
-class _LetterLosses:
+class _LetterLosses(msgspec.Struct):
     lost: int = 0
-    elsewhere: Counter[str] = field(default_factory=Counter)
+    elsewhere: Counter[str] = msgspec.field(default_factory=Counter)
 
 
 def removal_of_all(partition: StreamInfo) -> Removal:

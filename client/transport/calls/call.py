@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, TypeAlias
 
+import msgspec
+
 from ...protocol import wire
 from ..links.framed_pool import FramedAppend
 from .freshness import SESSION, Freshness
@@ -13,8 +15,7 @@ from .freshness import SESSION, Freshness
 Hedge: TypeAlias = Literal["scan", "write", "keyed_write"]
 
 
-@dataclass(slots=True)
-class Affinity:
+class Affinity(msgspec.Struct):
     """The node that served the first of a series of calls; the others ask it first."""
 
     url: str | None = None

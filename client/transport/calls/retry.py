@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+
+import msgspec
 
 from ....common.defaults import LOCAL_ADVICE
 from ...errors import (
@@ -42,8 +43,7 @@ in the same way. This does not hold if a proxy sent the refusal.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class Backoff:
+class Backoff(msgspec.Struct, frozen=True):
     """Pauses that double, with jitter so that clients do not retry in lockstep."""
 
     first_s: float = 0.05
@@ -57,8 +57,7 @@ class Backoff:
         return longest * (0.5 + 0.5 * draw())
 
 
-@dataclass(slots=True)
-class Sharing:
+class Sharing(msgspec.Struct):
     """The state of a request that several calls share; see `sharing.py`."""
 
     calls: int
@@ -69,8 +68,7 @@ class Sharing:
     """True once the current attempt has begun to send."""
 
 
-@dataclass(slots=True)
-class Attempts:
+class Attempts(msgspec.Struct):
     """The retry state of one call. `deadline` is in seconds of the monotonic clock."""
 
     deadline: float

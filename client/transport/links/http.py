@@ -19,6 +19,8 @@ from typing import Any, Final, NamedTuple, cast
 from urllib.parse import quote, unquote, urlsplit
 from weakref import WeakSet
 
+import msgspec
+
 from ....common.client_names import APPLICATION_HEADER, CLIENT_PORT_HEADER
 from ....common.partitions import FEATURE_LEVEL_HEADER
 from ...errors import ClientUnusable, CuteError
@@ -51,8 +53,7 @@ RESERVED_BYTES_MAX: Final = 32 * 1024 * 1024
 """Largest response body for which memory is reserved before it arrives."""
 
 
-@dataclass(slots=True)
-class HttpResponse:
+class HttpResponse(msgspec.Struct):
     status: int
     headers: Mapping[str, str]
     """Response headers, with names normalized to title case, as in `Content-Type`."""

@@ -13,11 +13,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 from time import monotonic
 from typing import TypeAlias
+
+import msgspec
 
 from ...models.cluster import ClusterInfo
 from ..endpoints import Endpoints
@@ -50,8 +51,7 @@ def with_jitter(seconds: float) -> float:
     return seconds * (1 - 0.15 * os.urandom(1)[0] / 255)
 
 
-@dataclass(slots=True)
-class _SlowNode:
+class _SlowNode(msgspec.Struct):
     """A node that has a late probe in flight, or had one a moment ago."""
 
     request: _Request | None = None

@@ -40,6 +40,8 @@ from itertools import islice
 from time import monotonic
 from typing import TypeAlias
 
+import msgspec
+
 from ...errors import CuteError, NotCaughtUp, ShuttingDown
 from ...host.loggers import get_logger
 from ...models.cluster import ClusterInfo
@@ -141,8 +143,7 @@ class Waiting:
     rate: slow_links.DownloadRate | None = field(default=None, init=False)
 
 
-@dataclass(frozen=True, slots=True)
-class View:
+class View(msgspec.Struct, frozen=True):
     """One node's view of the cluster."""
 
     node: str

@@ -6,8 +6,9 @@ the learner needs to catch up. `site_watch.py` gathers the facts, and acts on th
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from math import inf
+
+import msgspec
 
 from ....common.health.status import ClusterInfo, NodeInfo, member_of
 from ..endpoints import BEHIND_MS, Endpoints, is_far
@@ -22,8 +23,7 @@ AVOID_S = 5.0
 """Time for which a learner that has failed a request gets no subscriptions."""
 
 
-@dataclass(slots=True)
-class Learner:
+class Learner(msgspec.Struct):
     """A learner with `keep_readers`, as the latest probes have shown it."""
 
     url: str

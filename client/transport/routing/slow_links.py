@@ -7,8 +7,9 @@ Fair queueing can feign that, and so a client that finds a second node slow stay
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from ..links.progress import Download
 
@@ -28,8 +29,7 @@ _UNANNOUNCED_BYTES: Final = 1024 * 1024
 """Assumed remainder of a download of unknown size."""
 
 
-@dataclass(slots=True)
-class DownloadRate:
+class DownloadRate(msgspec.Struct):
     """The recent rate of one attempt's download."""
 
     sampled_at: float

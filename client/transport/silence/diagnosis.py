@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
 from enum import Enum, auto
 from math import inf
 from time import monotonic
 from typing import TypeAlias
+
+import msgspec
 
 from ....common.uploads import SIZES_MAX, UPLOADS_HEADER, parse_sizes
 from ...models.cluster import ClusterInfo, NodeInfo
@@ -41,8 +42,7 @@ ConnectionError if there is none.
 """
 
 
-@dataclass(slots=True)
-class Arrival:
+class Arrival(msgspec.Struct):
     """The probes' findings on one upload."""
 
     polled_at: float = -inf

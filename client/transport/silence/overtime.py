@@ -9,7 +9,6 @@ it to a node that has failed. If they cannot confirm it, the call keeps time for
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from math import inf
 from time import monotonic
 from typing import Final
@@ -46,8 +45,7 @@ _SLACK_S: Final = 0.002
 """Time by which a timer may fire early."""
 
 
-@dataclass(slots=True)
-class OvertimeRules:
+class OvertimeRules(msgspec.Struct):
     """The facts that all attempts of one client share."""
 
     diagnosis: Diagnosis
