@@ -34,7 +34,7 @@ _SCHEMA: Final = """
     PRAGMA temp_store = FILE;
     PRAGMA cache_size = -16384;  -- KiB; each sort takes as much again
     CREATE TABLE chunks (first INTEGER PRIMARY KEY, records BLOB);
-    -- `mark` is twice the record's position, plus 1 if it is wanted.
+    -- `mark` is twice the record's position, plus 1 if it is selected.
     CREATE TABLE keys (key BLOB, mark INTEGER);
 """
 _POSITIONS: Final = "SELECT max(mark) / 2 AS position FROM keys GROUP BY key HAVING max(mark) % 2"

@@ -75,7 +75,7 @@ class CsvOptions(NamedTuple):
 def checked_csv_options(
     as_csv: bool, fields: tuple[str, ...], *, is_raw: bool, has_format: bool = False
 ) -> CsvOptions | None:
-    """Return None unless CSV is wanted. Raises UsageError."""
+    """Return None without `--csv`. Raises UsageError."""
     if as_csv and has_format:
         raise click.UsageError("--csv cannot be used with --json or --format")
     if not as_csv and (fields or is_raw):
