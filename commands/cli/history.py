@@ -16,10 +16,10 @@ from cute_logger.common.units import approx_size, count_text
 
 from ..backup.location import parse_location
 from ..history.catalog import COMMITS, Catalog, HistoryError, catalogs_in
-from .backup.options import report_errors
 from .shared.connect import async_command, connected_client, json_option, server_option
 from .shared.option_types import removal_age_ms, span_ms
 from .shared.output import Counter, Size, Timestamp, print_json, print_table, progress
+from .shared.storage_errors import report_errors
 
 if TYPE_CHECKING:
     from ..history.expiring import ExpiryResult

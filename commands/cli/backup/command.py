@@ -39,7 +39,8 @@ from ..shared.connect import (
 )
 from ..shared.option_types import span_ms
 from ..shared.output import byte_progress, print_json, print_table
-from .options import backup_json, report_errors, url_argument
+from ..shared.storage_errors import report_errors
+from .options import backup_json, url_argument
 from .owners import check_predecessors, known_owner, owner_option
 from .restore import restore
 from .restore_stream import restore_stream

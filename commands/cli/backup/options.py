@@ -1,17 +1,14 @@
-"""Arguments, output and error handling shared by the backup commands."""
+"""Arguments and output shared by the backup commands."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import click
 
 from cute_logger.client.partitions import stored_name
 from cute_logger.common.moments import LocalTimeMode, moment_text, parse_position
 from cute_logger.node.requests.names import STREAM_NAME
-from cute_logger.storage.errors import FolderLocked, StorageError
 
 from ...backup.catalog import Backup, time_text
 from ...backup.point_in_time import RestorePoint
@@ -23,17 +20,6 @@ _EARLIEST_MS = 10**12
 """The year 2001. A smaller number is a time in seconds, or a date without its dashes."""
 _LATEST_MS = 253_402_200_000_000
 """The year 9999, the last that a backup's name can have."""
-
-
-@contextmanager
-def report_errors() -> Iterator[None]:
-    """Turn errors about a backup or a folder into one-line messages."""
-    try:
-        yield
-    except FolderLocked as error:
-        raise click.ClickException(f"{error.path}: folder is in use by a node") from error
-    except StorageError as error:
-        raise click.ClickException(str(error)) from error
 
 
 def backup_json(backup: Backup) -> dict[str, object]:

@@ -20,7 +20,8 @@ from ..node.recover import cluster_option, parse_cluster_option, print_recovery
 from ..shared.connect import json_option
 from ..shared.option_types import LocalPath
 from ..shared.output import byte_progress, print_json
-from .options import RestorePointType, backup_json, report_errors, url_argument
+from ..shared.storage_errors import report_errors
+from .options import RestorePointType, backup_json, url_argument
 from .owners import chosen_owner, owner_option
 from .stream_option import checked_streams
 

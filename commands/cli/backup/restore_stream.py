@@ -19,7 +19,8 @@ from ...backup.owners import InvalidChoice
 from ...backup.point_in_time import RestorePoint
 from ..shared.connect import async_command, connected_client, is_pattern, json_option, server_option
 from ..shared.output import byte_progress, print_json, print_table
-from .options import RestorePointType, report_errors, url_argument
+from ..shared.storage_errors import report_errors
+from .options import RestorePointType, url_argument
 from .owners import chosen_owner, owner_option
 from .stream_option import checked_streams
 

@@ -19,7 +19,8 @@ from ..shared.connect import (
     server_option,
 )
 from ..shared.output import ByteBar, byte_progress, print_result
-from .options import report_errors, url_argument
+from ..shared.storage_errors import report_errors
+from .options import url_argument
 from .owners import known_owner, owner_option
 
 if TYPE_CHECKING:

@@ -10,11 +10,10 @@ import sys
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, suppress
 from math import inf
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import CuteError
 from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
 from cute_logger.client.global_order.pages import in_pieces
@@ -24,6 +23,9 @@ from cute_logger.client.partitions import topic_name
 from cute_logger.client.record import Record
 
 from ...reading.position import Position
+
+if TYPE_CHECKING:
+    from cute_logger.client.async_client import AsyncClient
 
 Records = AsyncGenerator[tuple[None, list[Record]]]
 """Records in the form that `print_all` takes. The partition label is None, because each record

@@ -1,11 +1,10 @@
 """The options that select the cluster, and the client built from them.
 
-The client is imported lazily, because `cute up` does not need it.
+The client and asyncio are imported lazily, because `cute --help` and others do not need them.
 """
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shlex
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -114,6 +113,8 @@ def _complete_names(
     listing: Callable[..., Coroutine[Any, Any, list[Any]]],
     incomplete: str,
 ) -> list[str]:
+    import asyncio
+
     from ....client.errors import CuteError
     from ....client.internal import set_default_consistency
 
@@ -167,6 +168,7 @@ consistency_option = click.option(
 
 def async_command[**P, T](command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
     """Run an async command on an event loop of its own."""
+    import asyncio
 
     @wraps(command)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -18,8 +18,8 @@ from cute_logger.storage.spooled_merge import SpooledMerge
 from ...backup.location import parse_location
 from ...history.catalog import COMMITS, HistoryError, MissingFile, catalogs_in
 from ...platforms.paths import with_slashes
-from ..backup.options import report_errors
 from ..history import require_extra
+from ..shared.storage_errors import report_errors
 from .importing import ImportRun
 
 if TYPE_CHECKING:

@@ -17,11 +17,14 @@ follow the ticks until the leader's first report.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from ... import levels
-from ...raft.core import RaftCore
 from ...runtime import clock
 from ...state.machine import StateMachine
+
+if TYPE_CHECKING:
+    from ...raft.core import RaftCore
 
 CHECK_S = 1.0
 FORGET_S = 5.0

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
+from typing import TYPE_CHECKING
 
 from ....storage.errors import LogTooShort, StorageError
 from ....storage.folder.data_folder import DataFolder
@@ -21,7 +22,9 @@ from ...config import ReplicaConfig, address_text
 from ...raft.members import Config, Members
 from ...runtime.runtime import WorkerThread
 from ...streams.disk.damaged_data import is_established
-from ...streams.disk.work_context import WorkContext
+
+if TYPE_CHECKING:  # commands that work on stopped folders need no Raft core
+    from ...streams.disk.work_context import WorkContext
 
 logger = logging.getLogger(__name__)
 

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import os
 import re
 import subprocess
@@ -69,10 +70,10 @@ def test_desc_and_reverse_are_one_option(name: str) -> None:
     assert desc == reverse != neither
 
 
-def test_help_lists_every_command_without_loading_aiohttp_or_rich() -> None:
+def test_help_lists_every_command_without_loading_heavy_libraries() -> None:
     script = (
         "import sys; from cute_logger.commands.cli.main import run; code = run(['--help']);"
-        "print(sorted({'aiohttp', 'rich', 'msgpack'} & set(sys.modules)), code)"
+        "print(sorted({'aiohttp', 'asyncio', 'rich', 'msgpack'} & set(sys.modules)), code)"
     )
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=30
@@ -113,11 +114,23 @@ def test_up_imports_no_heavy_libraries() -> None:
     assert (done.stdout, done.stderr) == ("[]\n", "")
 
 
-def test_stream_commands_import_no_calls_that_read_records() -> None:
-    script = "import sys, cute_logger.commands.cli.stream.command; print(*sys.modules)"
+@pytest.mark.parametrize(
+    ("command", "spared"),
+    [
+        ("stream.command", "client.api.reads"),
+        ("group.command", "client.async_client"),
+        ("reading.read", "client.sync_client"),
+        ("transfer.produce", "client.sync_client"),
+        ("transfer.import_", "replication.state.machine"),
+        ("history", "replication.state.machine"),
+        ("backup.command", "replication.raft.core"),
+    ],
+)
+def test_command_does_not_import_a_large_part_that_it_does_not_use(command, spared) -> None:
+    script = f"import sys, cute_logger.commands.cli.{command}; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60).split()
-    assert "cute_logger.client.api.streams" in modules
-    assert "cute_logger.client.api.reads" not in modules
+    assert importlib.util.find_spec(f"cute_logger.{spared}")
+    assert f"cute_logger.{spared}" not in modules
 
 
 async def test_client_command_imports_only_the_modules_it_needs(node: ScriptedNode) -> None:
