@@ -33,7 +33,7 @@ _UNFLUSHED_BYTES_MAX: Final = 16 * 1024 * 1024
 _UNCHECKED_BYTES_MAX: Final = 2 * _UNFLUSHED_BYTES_MAX
 """Bound on the input that waits while a resumed run checks the stored records of other partitions.
 
-A run's partitions get no further apart than `_UNFLUSHED_BYTES_MAX`.
+A run's partitions get no further apart than `_UNFLUSHED_BYTES_MAX`, so more means another input.
 """
 
 
@@ -165,18 +165,23 @@ class BatchedRun:
         if any(shares.values()):
             self._unsent.append(shares)
             self._unsent_bytes += portion.size
-        is_checked = all(each.is_checked for each in self._resumed.values())
-        if is_checked or self._unsent_bytes > _UNCHECKED_BYTES_MAX:
-            await self._send_unsent()
+        unchecked = [name for name, each in self._resumed.items() if not each.is_checked]
+        if not unchecked:
+            await self._send_unsent(route)
+        elif self._unsent_bytes > _UNCHECKED_BYTES_MAX:
+            raise WrongResumePoint(
+                f"--resume: the input's first {self._read_count} records lack some that the earlier"
+                f" run has stored in {unchecked[0]}. Use that run's stream, input and options"
+            )
 
-    async def _send_unsent(self) -> None:
+    async def _send_unsent(self, route: Route) -> None:
         unsent, self._unsent = self._unsent, []
         for shares in unsent:
             for name, own in shares.items():
                 await self._send_records(name, own)
         self._unflushed_bytes += self._unsent_bytes
         self._unsent_bytes = 0
-        if len(self._producers) > 1 and self._unflushed_bytes > _UNFLUSHED_BYTES_MAX:
+        if len(route.partitions) > 1 and self._unflushed_bytes > _UNFLUSHED_BYTES_MAX:
             await self._flush()
         self._tally.collect()
 

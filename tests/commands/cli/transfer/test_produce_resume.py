@@ -222,16 +222,28 @@ async def test_refused_row_that_gets_another_key_is_not_skipped(client, shell) -
     assert by_key(await stored_rows(client)) == by_key([*ROWS, corrected])
 
 
-async def test_short_input_leaves_a_point_for_unknown_outcomes(
-    client, shell, lose_answer, monkeypatch
+async def test_input_that_does_not_reach_the_stored_records_is_refused(
+    client, shell, monkeypatch
 ) -> None:
-    monkeypatch.setattr(produce_batches, "_UNCHECKED_BYTES_MAX", 0)  # or nothing would be sent
-    await client.create_stream("orders", {"max.message.bytes": 200}, partitions=3)
-    rows = [("c0", "x" * 300), *(row for row in ROWS if row[0] != "c0")]
-    line = f"{KEYED} --resume {point_in((await shell(KEYED, csv_of(rows))).stderr)}"
-    rows[0] = "c0", "x"
+    monkeypatch.setattr(produce_batches, "_UNCHECKED_BYTES_MAX", 100)
+    await client.create_stream("orders", partitions=2)
+    key, *_ = [key for key, _ in ROWS[:11] if await client.partition("orders", key) == "orders@0"]
+    point = ResumePoint(partitions=(PartitionPoint(), PartitionPoint(count=1)))
+    done = await shell(f"{KEYED} --resume {point.text}", csv_of([(key, "x")] * 100))
+    assert await client.read("orders") == []
+    assert (done.code, "has stored in orders@1." in done.stderr) == (1, True), done.stderr
+
+
+async def test_short_input_leaves_a_point_for_unknown_outcomes(client, shell, lose_answer) -> None:
+    await client.create_stream("orders", partitions=3)
+    home = await client.partition("orders", "c0")
+    other, *_ = [key for key, _ in ROWS[:11] if await client.partition("orders", key) != home]
+    rows = [("c0", "first"), (other, "second")]
     lose_answer(0, is_stored=True)
-    short = await shell(line, csv_of(rows[:1]))
+    failed = await shell(KEYED, csv_of(rows[1:]))
+    lose_answer(0, is_stored=True)
+    short = await shell(f"{KEYED} --resume {point_in(failed.stderr)}", csv_of(rows[:1]))
+    assert "the input ends after 1 record" in short.stderr
     assert (await shell(f"{KEYED} --resume {point_in(short.stderr)}", csv_of(rows))).code == 0
     assert by_key(await stored_rows(client)) == by_key(rows)
 
