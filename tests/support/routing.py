@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from time import monotonic
 from typing import Any
 from urllib.parse import parse_qsl
+
+from msgspec.structs import replace
 
 from cute_logger.client.models.cluster import ClusterInfo, cluster_from
 from cute_logger.client.transport.caller import ClusterCaller

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from time import monotonic
 from typing import Protocol
+
+from msgspec.structs import replace
 
 from ....common.attempts import ATTEMPT_HEADER
 from ...errors import ClientUnusable, Refused

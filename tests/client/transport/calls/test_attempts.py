@@ -7,6 +7,7 @@ from dataclasses import replace
 from time import monotonic
 
 import pytest
+from msgspec import structs
 
 from cute_logger.client.errors import (
     BatchTooLarge,
@@ -93,7 +94,7 @@ async def test_failed_node_becomes_unavailable(failure: Exception | HttpResponse
         (refused(503, "no_leader"), False),
         (NoResponse(), True),
         (refused(504, "outcome_unknown", side_effect="unknown"), True),
-        (replace(ok(), body=b"{"), True),
+        (structs.replace(ok(), body=b"{"), True),
         (ok(cluster="other"), True),
     ],
 )

@@ -8,6 +8,7 @@ from dataclasses import replace
 from time import monotonic
 
 import pytest
+from msgspec import structs
 
 from cute_logger.client.errors import UnknownStream
 from cute_logger.client.models.cluster import ClusterInfo
@@ -104,7 +105,7 @@ async def test_numbered_attempt_is_replaced_and_never_copied(calls: Balanced) ->
         NotSent(),
         NoResponse(),
         refused(429, "throttled"),
-        replace(MISSING, headers={**MISSING.headers, "Cute-Unfit": "stalled"}),
+        structs.replace(MISSING, headers={**MISSING.headers, "Cute-Unfit": "stalled"}),
     ],
 )
 async def test_write_that_succeeds_alone_keeps_its_receipt(
