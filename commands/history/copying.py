@@ -37,7 +37,7 @@ from .catalog import (
 from .cluster import has_tombstones
 from .continuity import Continuity
 from .parquet import Writer
-from .source import Source, last_record
+from .source import Comparison, Source, last_record
 
 
 class Diverged(HistoryError):
@@ -213,20 +213,40 @@ async def _next_empty_commit(
     compared = await source.compare(commits, bounds, head.end, skips_missing=True)
     if found and head.last and found.digest != head.last.digest and compared.differs_at is None:
         compared = compared._replace(differs_at=found.offset)  # its file is gone
-    equal_until, reason = compared.equal_until, compared.difference
-    if not is_long_enough:
-        reason = f"it ends at offset {bounds.high_watermark}, and its copy at {head.end}"
-    elif equal_until is None:
-        reason = reason or "no copied record is left to compare, and the group has no note of it"
+    reason = await _divergence(source, head, bounds, compared, has_last=found is not None)
     if reason is None:
         return same, None
-    start, generation = equal_until or 0, max(head.generation + 1, newest or 1)
+    start, generation = compared.equal_until or 0, max(head.generation + 1, newest or 1)
     # Records that were trimmed, or whose copies have expired, could not be compared.
     tokens = await source.record_progress(bounds.stream_id, 0, head.number)
     proven = await asyncio.to_thread(_proven_end, source.catalog, head, tokens, start)
     if proven <= (bounds.high_watermark if compared.differs_at is None else compared.differs_at):
         start = proven
     return replace(draft, generation=generation, start=start, end=start), reason
+
+
+async def _divergence(
+    source: Source, head: Commit, bounds: Page, compared: Comparison, *, has_last: bool
+) -> str | None:
+    """Return why the stream does not continue `head`, or None if the comparison shows that it does.
+
+    `has_last` is true if the stream has a record at the last copied offset.
+    """
+    if bounds.high_watermark < head.end:
+        return f"it ends at offset {bounds.high_watermark}, and its copy at {head.end}"
+    if compared.difference:
+        return compared.difference
+    if compared.equal_until is None:
+        return "no copied record is left to compare, and the group has no note of it"
+    last = head.last.offset if head.last else head.end - 1
+    if has_last or compared.equal_until > last:
+        return None
+    # Earlier records prove nothing about the last: compaction may have removed another one there.
+    # A rolled-back disk keeps the id, but has the notes of earlier commits.
+    tokens = await source.record_progress(bounds.stream_id, 0, head.number)
+    if head.stream_id == bounds.stream_id and not tokens[1:]:
+        return None
+    return f"the record at offset {last} cannot be compared, and the group has no note of it"
 
 
 async def _is_noted(source: Source, head: Commit, bounds: Page) -> bool:
