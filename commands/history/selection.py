@@ -10,6 +10,7 @@ from cute_logger.client.record import Record
 from cute_logger.common.units import count_text
 
 from ..backup.catalog import time_text
+from ..record_filters import ALL_TIMES
 from .catalog import Catalog, Commit, DataFile, HistoryError, MissingFile
 from .inventory import read_chain
 from .parquet import read_published
@@ -26,6 +27,9 @@ class Wanted:
     is_lost_only: bool
     """True for only those that the last restore lost; with `generations`, that any restore lost."""
     skips_missing: bool
+
+    def includes(self, record: Record) -> bool:
+        return record.timestamp in self.times and record.offset >= self.start
 
     def files_of(self, commit: Commit) -> list[DataFile]:
         first, end = self.times.start, self.times.stop
@@ -84,6 +88,30 @@ def select_files(
     if omitted and found:
         warn(f"other generations have more of {catalogs[0].stream}: {_options_text(omitted)}")
     return found
+
+
+def select_since_restore(
+    catalog: Catalog, stream_id: str | None, lost: Sequence[Selection]
+) -> tuple[int, list[Selection]]:
+    """Return the offset from which a partition may have been written since `lost` were lost, and
+    the files with its records from there on. `stream_id` is its current id.
+    """
+    commits = read_chain(catalog).commits
+    if not commits:
+        return 0, []
+    if own := [each.commit.generation for each in lost if each.catalog.name == catalog.name]:
+        oldest = min(own)
+        later = [each for each in commits if each.generation > oldest]
+    else:
+        later = [each for each in commits if each.stream_id == stream_id]
+    start = min((each.start for each in later), default=commits[-1].end)
+    parts = [
+        (each, range(max(start, each.start), each.end))
+        for each in catalog.generation_commits(commits[-1], start)
+        if each.stream_id == stream_id
+    ]
+    wanted = Wanted(ALL_TIMES, start, (), is_lost_only=False, skips_missing=True)
+    return start, [*_present_files(catalog, parts, wanted, lambda _: None)]
 
 
 def _options_text(generations: Collection[int]) -> str:

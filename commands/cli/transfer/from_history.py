@@ -5,25 +5,32 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator
-from itertools import chain, islice
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import click
 import msgspec
 
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.internal import require_latest_state
+from cute_logger.client.partitions import topic_name
 from cute_logger.client.record import Record
 from cute_logger.storage.spooled_merge import SpooledMerge
 
+from ...admin.state_streams import is_compacted
 from ...backup.location import parse_location
-from ...history.catalog import COMMITS, HistoryError, MissingFile, catalogs_in
+from ...history.catalog import COMMITS, Catalog, HistoryError, MissingFile, catalogs_in
 from ...platforms.paths import with_slashes
+from ...record_filters import ALL_TIMES
 from ..history import require_extra
 from ..shared.storage_errors import report_errors
-from .importing import ImportRun
+from .importing import ImportRun, describe_partitions
 
 if TYPE_CHECKING:
-    from ...history.selection import Wanted
+    from ...history.selection import Selection, Wanted
+    from .newer_keys import NewerKeys
 
 _STREAM_FOLDER = re.compile(r"(?:(.*)/)?stream=([^/]+)/*")
 
@@ -32,7 +39,7 @@ _Batch: TypeAlias = tuple[str | None, list[Record]]
 
 
 class _Input(NamedTuple):
-    batches: Iterator[_Batch]
+    batches: AsyncIterator[_Batch]
     needs_merge: bool
     """Whether the batches may be of several partitions."""
 
@@ -49,24 +56,40 @@ async def import_history(
     offset: int,
     generations: Collection[int],
     *,
+    client: AsyncClient,
     skip_gaps: bool,
     is_lost_only: bool,
+    checks_order: bool,
 ) -> None:
     """Append the records at `url` from `offset` on that have a timestamp in `times`.
 
-    Partitions are merged in commit order. `stream` is the source, unless `url` names one.
+    Partitions are merged in commit order. `stream` is the source, unless `url` names one. With
+    `checks_order`, lost records replace no newer ones in the compacted stream that lost them.
     """
     require_extra()
     from ...history.selection import Wanted
+    from .newer_keys import NewerKeys
 
-    with report_errors():
+    with report_errors(), ExitStack() as stack:
         wanted = Wanted(times, offset, generations, is_lost_only, skip_gaps)
-        found = await asyncio.to_thread(_open, url, stream, wanted)
-        if found.needs_merge:
-            await _import_merged(importing, found.batches, wanted)
+        if await asyncio.to_thread(os.path.isfile, url):
+            batches, needs_merge = await _read_file(url, wanted)
         else:
-            while batch := await asyncio.to_thread(next, found.batches, None):
-                source, records = batch
+            catalogs, chosen = await asyncio.to_thread(_select, url, stream, wanted)
+            newer = None
+            if is_lost_only and checks_order and catalogs[0].stream == topic_name(stream):
+                await require_latest_state(client)
+                partitions = await describe_partitions(client, stream)
+                if is_compacted(partitions[0]):
+                    newer = stack.enter_context(closing(NewerKeys()))
+                    lost = await asyncio.to_thread(_select_all_lost, catalogs, wanted)
+                    await newer.load(client, partitions, catalogs[0].location, lost)
+            batches = _read_chosen(importing, chosen, wanted, newer)
+            needs_merge = len({each.catalog.name for each in chosen}) > 1
+        if needs_merge:
+            await _import_merged(importing, batches, wanted)
+        else:
+            async for source, records in batches:
                 for record, encoded in _encode_wanted(records, wanted):
                     await importing.add_record(record, encoded, source, len(encoded))
         await importing.send(is_last=True)
@@ -77,15 +100,16 @@ def _encode_wanted(records: Iterable[Record], wanted: Wanted) -> Iterator[tuple[
     from ...history.source import content_of
 
     for record in records:
-        if record.timestamp in wanted.times and record.offset >= wanted.start:
+        if wanted.includes(record):
             yield record, msgspec.msgpack.encode(content_of(record))
 
 
-async def _import_merged(importing: ImportRun, batches: Iterator[_Batch], wanted: Wanted) -> None:
+async def _import_merged(
+    importing: ImportRun, batches: AsyncIterator[_Batch], wanted: Wanted
+) -> None:
     """Import by Raft index. History has no order within an entry, so timestamps decide there."""
     with SpooledMerge[str]() as merge:
-        while batch := await asyncio.to_thread(next, batches, None):
-            source, records = batch
+        async for source, records in batches:
             assert source is not None
             for record, encoded in _encode_wanted(records, wanted):
                 merge.add(source, (record.index or 0, record.timestamp), encoded)
@@ -98,11 +122,7 @@ async def _import_merged(importing: ImportRun, batches: Iterator[_Batch], wanted
             await importing.add_record(record, encoded, source, len(encoded))
 
 
-def _open(url: str, stream: str, wanted: Wanted) -> _Input:
-    return _read_file(url, wanted) if os.path.isfile(url) else _read_location(url, stream, wanted)
-
-
-def _read_file(path: str, wanted: Wanted) -> _Input:
+async def _read_file(path: str, wanted: Wanted) -> _Input:
     """Open one of history's files, or a query's result, which can have several partitions."""
     from ...history.parquet import read_single_file
 
@@ -115,16 +135,22 @@ def _read_file(path: str, wanted: Wanted) -> _Input:
             yield from read_single_file(file)
 
     rest = read()
-    first = [*islice(rest, 1)]
-    batches = chain(first, rest)
-    if first and first[0][0] is not None:
-        return _Input(((f"@{number}", records) for number, records in batches), needs_merge=True)
+    first = await asyncio.to_thread(next, rest, None)
+    has_partitions = first is not None and first[0] is not None
     named = re.match(r"([0-9]+)-[0-9]+-[0-9]{20}\.", os.path.basename(path))
     source = f"@{named[1]}" if named else None
-    return _Input(((source, records) for _, records in batches), needs_merge=False)
+
+    async def batches() -> AsyncIterator[_Batch]:
+        batch = first
+        while batch:
+            number, records = batch
+            yield f"@{number}" if has_partitions else source, records
+            batch = await asyncio.to_thread(next, rest, None)
+
+    return _Input(batches(), needs_merge=has_partitions)
 
 
-def _read_location(url: str, stream: str, wanted: Wanted) -> _Input:
+def _select(url: str, stream: str, wanted: Wanted) -> tuple[list[Catalog], list[Selection]]:
     """Select a stream's files, and check that none is missing."""
     from ...history.selection import select_files
 
@@ -146,8 +172,31 @@ def _read_location(url: str, stream: str, wanted: Wanted) -> _Input:
     if wanted.generations and not chosen:
         numbers = " or ".join(map(str, wanted.generations))
         raise HistoryError(f"{stream} has no files of generation {numbers} in that range")
-    batches = ((each.catalog.name, records) for each in chosen for records in each.records())
-    return _Input(batches, needs_merge=len({each.catalog.name for each in chosen}) > 1)
+    return catalogs, chosen
+
+
+def _select_all_lost(catalogs: Sequence[Catalog], wanted: Wanted) -> list[Selection]:
+    """Select the lost records of all times, since an earlier import may have had another range."""
+    from ...history.selection import select_files
+
+    everything = replace(wanted, times=ALL_TIMES, start=0, skips_missing=True)
+    return select_files(catalogs, everything, lambda _: None)
+
+
+async def _read_chosen(
+    importing: ImportRun, chosen: Sequence[Selection], wanted: Wanted, newer: NewerKeys | None
+) -> AsyncIterator[_Batch]:
+    """Yield the records, and count those that `newer` rules out instead."""
+    from .newer_keys import read_selections
+
+    async for selection, records in read_selections(chosen):
+        if newer is not None:
+            records = [*filter(wanted.includes, records)]
+            states = [newer.judge(selection, each) for each in records]
+            importing.present_count += states.count("present")
+            importing.outdated_count += states.count("outdated")
+            records = [r for r, state in zip(records, states, strict=True) if state == "missing"]
+        yield selection.catalog.name, records
 
 
 def _warn(message: str) -> None:

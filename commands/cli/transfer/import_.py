@@ -115,7 +115,7 @@ def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str
     "--lost",
     is_flag=True,
     help="History: only the records that the last restore lost; with --generation, all that"
-    " restores lost of it.",
+    " restores lost of it. In a compacted stream, leaves out the keys that were written since.",
 )
 @click.option("--skip-gaps", is_flag=True, help="History: continue if files are missing.")
 @server_option
@@ -219,8 +219,10 @@ async def import_(
                         times,
                         offset,
                         generations,
+                        client=client,
                         skip_gaps=skip_gaps,
                         is_lost_only=is_lost_only,
+                        checks_order=not ignore_order,
                     )
                 else:
                     await _import_lines(importing, source, file, is_rows)
@@ -237,10 +239,11 @@ def _check_key_options(partitioner: Partitioner | None, *, is_by_key: bool, is_a
 
 def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
     """Print the counts. Raises click.ClickException if the stream lacks some of the records."""
-    removed = importing.removed
+    removed, outdated = importing.removed, importing.outdated_count
     if as_json:
         told = {"count": importing.count, "repeated": importing.duplicate_count}
-        print_json({"stream": stream, **told, **({"removed": removed} if removed else {})})
+        rare = {"removed": removed, "outdated": outdated}
+        print_json({"stream": stream, **told, **{name: n for name, n in rare.items() if n}})
     else:
         print(_totals_text(importing))
     if removed:
@@ -254,7 +257,12 @@ def _print_totals(importing: ImportRun, stream: str, *, as_json: bool) -> None:
             f"{changed} of the input's keys have changed in {stream} since an earlier import of the"
             " same records, which this one has skipped. Use --again to give them the input's values"
         )
-    if not importing.count:
+    if outdated:
+        print_note(
+            "keys that were written since the restore keep their values. To see their lost records,"
+            " import into another stream with --create"
+        )
+    elif not importing.count:
         print_note("nothing was appended: the input has no records")
     elif importing.count == importing.duplicate_count and not importing.has_several_sources:
         print_note(
@@ -269,6 +277,8 @@ def _totals_text(importing: ImportRun) -> str:
     text = f"imported {count_text(appended, 'record')}"
     if skipped:
         text += f", and skipped {skipped} that an earlier import had appended"
+    if outdated := importing.outdated_count:
+        text += f", and left out {outdated} whose keys were written since the restore"
     return text
 
 

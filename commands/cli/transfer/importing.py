@@ -116,19 +116,23 @@ class ImportRun:
         """Count of keys whose record was skipped, although the stream has changed them since."""
         self.restored_count = 0
         """Count of such keys whose record was appended again instead."""
+        self.present_count = 0
+        """Count of lost records that were not added, because the stream has them again."""
+        self.outdated_count = 0
+        """Count of lost records that were not added, because their keys have newer writes."""
         self.has_several_sources = False
         """Whether the input has records of more than one partition, as a topic's export does."""
 
     @property
     def count(self) -> int:
         """Count of records that this or an earlier import appended."""
-        return sum(target.count for target in self._targets.values())
+        return self.present_count + sum(target.count for target in self._targets.values())
 
     @property
     def duplicate_count(self) -> int:
         """Count of records that an earlier import appended, and that the stream still has."""
         repeated = sum(target.repeated for target in self._targets.values())
-        return repeated - self.removed - self.restored_count
+        return self.present_count + repeated - self.removed - self.restored_count
 
     @property
     def removed(self) -> int:
@@ -270,7 +274,7 @@ class ImportRun:
         """Return the target's partition for the line `said` from `source`, such as clicks@2."""
         if not self._partitions:
             await require_latest_state(self._client)
-            self._partitions = await _describe_partitions(self._client, self._stream)
+            self._partitions = await describe_partitions(self._client, self._stream)
         number = _partition_number(source)
         # The remainder keeps the records of a partition together.
         partition = self._partitions[number % len(self._partitions)]
@@ -302,7 +306,7 @@ class ImportRun:
         click.echo(f"cute: {self._stream} has {has}, and {text}{advice}", err=True)
 
 
-async def _describe_partitions(client: AsyncClient, stream: str) -> list[StreamInfo]:
+async def describe_partitions(client: AsyncClient, stream: str) -> list[StreamInfo]:
     """Return a stream's partitions in order, or the one that it names. Raises UnknownStream."""
     info = await client.stream(stream)
     if "@" in stream or not info.partitions:
@@ -320,7 +324,7 @@ async def require_empty(
     """
     require_whole_stream(stream)
     await require_latest_state(client)
-    partitions = {info.name: info for info in await _describe_partitions(client, stream)}
+    partitions = {info.name: info for info in await describe_partitions(client, stream)}
     for name, info in partitions.items():
         if info.log_start_offset < info.high_watermark:
             raise click.ClickException(
