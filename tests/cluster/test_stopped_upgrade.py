@@ -193,6 +193,7 @@ async def test_cluster_starts_on_two_of_its_three_folders(
 
     start(nodes, (), absent)
     await nodes.leader()
+    await until_level(url, levels.NEWEST_LEVEL)  # it changes the default of `segment.ms`
     after = await contents_at(url, release.level)
     for name in nodes.http:
         await until_level(nodes.url(name), levels.NEWEST_LEVEL)
