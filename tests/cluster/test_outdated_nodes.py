@@ -41,8 +41,9 @@ async def until_readyz_names(cluster: MixedCluster, name: str, outdated: list[st
     await until(names_cause, "the cause in /readyz")
 
 
-async def end_of_orders(url: str) -> int:
-    return (await http("GET", f"{url}/v1/streams/orders"))[1]["high_watermark"]
+async def end_of_orders(url: str) -> int | None:
+    """Return the end of the stream at this node; None if it has yet to apply the creation."""
+    return (await http("GET", f"{url}/v1/streams/orders"))[1].get("high_watermark")
 
 
 @pytest.mark.parametrize(
