@@ -191,6 +191,10 @@ async def test_restore_to_a_moment_before_tokens_needs_a_root_token(
         made = await nodes.cute("backup", "create", tmp_path / "backups", "--json")
         moment = json.loads(made.stdout)["timestamp"]
         await nodes.restart("n1", ROOT, is_old=is_old)
+        async with AsyncClient(nodes.urls, token=ROOT) as log:
+            # The append follows the entry that requires tokens, or that creates the audit stream.
+            await log.create_stream("marker")
+            await log.produce("marker", "after the evidence")
         assert (await nodes.cute("backup", "create", tmp_path / "backups")).code == 0
         await expect_protected_restore(nodes, f"--until={moment}")
 
