@@ -11,6 +11,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.commands.admin import keys
 from cute_logger.common.partitioners import Partitioner, partition_of
 from support.command import cute
+from support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
@@ -159,7 +160,11 @@ async def test_import_refuses_the_receipt_of_another_partition(client, shell) ->
 
 
 @pytest.mark.parametrize(("count", "key_count"), [(2, 40), (7, 40), (4, 6)])
-async def test_import_by_key_checks_the_hash_of_its_input(client, shell, count, key_count) -> None:
+async def test_import_by_key_checks_the_hash_of_its_input(
+    client, shell, monkeypatch, count, key_count
+) -> None:
+    # A stall would pass for a pause, at which the import appends before it has seen all keys.
+    monkeypatch.setattr("cute_logger.commands.cli.transfer.lines.PAUSE_S", DEADLINE_S)
     lines = export_of(KEYS[:key_count], count, "crc32")
     done = await shell("import t --by-key", lines)
     assert (done.code, "cute stream alter t --config partitioner=crc32" in done.stderr) == (1, True)
