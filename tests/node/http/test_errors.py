@@ -150,7 +150,7 @@ async def test_cluster_status_is_available_without_a_leader(alone) -> None:
 
 
 async def test_unreached_index_is_refused_as_not_caught_up(node, monkeypatch) -> None:
-    monkeypatch.setattr("cute_logger.node.requests.reads.freshness.LEVEL_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("cute_logger.node.requests.reads.freshness._DOUBT_S", 0.05)
     await node.create("orders")
     problem = await node.refused("GET", f"{RECORDS}?after=1000000", "not_caught_up")
     assert problem["applied_index"] < 1_000_000

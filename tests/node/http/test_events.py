@@ -315,7 +315,7 @@ async def test_recreated_stream_is_not_followed(orders) -> None:
 async def test_failure_before_the_first_byte_is_a_problem_response(
     orders, monkeypatch, path, code
 ) -> None:
-    monkeypatch.setattr("cute_logger.node.requests.reads.freshness.LEVEL_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("cute_logger.node.requests.reads.freshness._DOUBT_S", 0.05)
     await orders.append("orders", "a")
     for accept in (SSE, LINES):
         await orders.refused("GET", path, code, headers={"Accept": accept})
