@@ -40,7 +40,7 @@ from support.ports import free_ports
 from support.seeds import SEED
 from support.waiting import DEADLINE_S, until
 
-from .conftest import Node, node_config, serving
+from .conftest import Node, ignore_stalls, node_config, serving
 from .kafka.test_any_request import some
 from .kafka.test_connection import fetched
 
@@ -253,6 +253,7 @@ async def site(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(forward, "LeaderPool", partial(forward.LeaderPool, force_close=True))
     monkeypatch.setattr(link, "IDLE_S", 0.0)
     monkeypatch.setattr(membership, "SESSION_S_MIN", 0.0)
+    ignore_stalls(monkeypatch)
     certs, tls = tmp_path / "certs", None
     if request.param == "TLS":
         certified(certs, "n1", "n2", "n3")
