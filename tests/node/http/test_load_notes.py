@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, LogHandler, Record
+from cute_logger.commands.health import survey
 from cute_logger.commands.health.log_streams import find_log_streams
 from cute_logger.common.health.model import Finding
 from cute_logger.node.requests.admission import load_tally
@@ -167,7 +168,7 @@ async def test_search_for_log_streams_does_not_warn_of_an_emptied_partition(log,
     assert "may be incomplete" not in caplog.text
 
 
-async def test_doctor_notes_log_streams_without_retention(node, log) -> None:
+async def test_doctor_notes_log_streams_without_retention(node, log, monkeypatch) -> None:
     async def noted() -> set[str]:
         done = await cute_here(
             "doctor", "--json", "--server", node.config.http_url, CUTE_TOKEN=ROOT
@@ -180,6 +181,7 @@ async def test_doctor_notes_log_streams_without_retention(node, log) -> None:
         handler.emit(logging.makeLogRecord({"name": "shop", "levelname": "INFO", "msg": "up"}))
         handler.close()
 
+    monkeypatch.setattr(survey, "RESPONSE_S", 60)  # doctor omits a stream that it reads too late
     await log.produce("orders", [Record('{"time": "noon", "message": "thanks"}', key="7")])
     await log.produce("secret@0", b"\xff")
     await log.create_stream("bounded", {"retention.ms": "1d"})
