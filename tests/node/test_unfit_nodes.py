@@ -353,7 +353,8 @@ async def test_slow_follower_delays_a_writers_reads_instead_of_its_writes(
     disk.responds.clear()
     await asyncio.wait_for(follower.append("s", "mine"), DEADLINE_S)
     disk.responds.set()
-    assert (await follower.read("s", offset=-1))["records"][0]["value"] == "mine"
+    page = await follower.read("s", offset=-1, consistency="local")
+    assert page["records"][0]["value"] == "mine"
 
 
 async def test_hung_follower_delays_neither_writes_nor_local_reads_and_recovers(
@@ -379,7 +380,8 @@ async def test_writer_reads_its_writes_again_right_after_one_stall(
     await follower.read("s", consistency="linearizable")
     disk.delay_s = 0.1
     await follower.append("s", "mine")
-    assert (await follower.read("s", offset=-1))["records"][0]["value"] == "mine"
+    page = await follower.read("s", offset=-1, consistency="local")
+    assert page["records"][0]["value"] == "mine"
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,7 @@ async def test_write_is_readable_at_the_follower_that_forwarded_it(
     await follower.read("orders", consistency="linearizable")  # a missing stream makes it catch up
     stay_behind(follower, monkeypatch)
     await follower.append("orders", "a" * size)
-    assert (await follower.read("orders"))["high_watermark"] == 1
+    assert (await follower.read("orders", consistency="local"))["high_watermark"] == 1
 
 
 async def test_new_token_is_valid_at_a_follower_that_is_behind(cluster, monkeypatch) -> None:
