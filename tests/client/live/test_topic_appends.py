@@ -29,6 +29,7 @@ from cute_logger import (
 )
 from cute_logger.client.producer.producer import sized_row
 from cute_logger.client.transport import routes
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.commands.admin import keys
 from support.lossy_proxy import LossyProxy
 from support.producers import drain
@@ -265,6 +266,13 @@ async def test_compacted_topic_gets_a_new_route_for_later_records(
 # ---- lost responses
 
 
+@pytest.fixture
+def through_proxy(steady_clock, monkeypatch) -> None:
+    """Keep clients from the node's advertised address, and from copying a stalled request."""
+    monkeypatch.setattr(Endpoints, "_add_endpoint", lambda *_: None)
+
+
+@pytest.mark.usefixtures("through_proxy")
 @pytest.mark.parametrize("once", [None, "once"])
 @pytest.mark.parametrize("before", [1, 2])
 async def test_partitions_added_between_attempts_store_nothing_twice(node, admin, before, once):
