@@ -324,11 +324,15 @@ async def test_transaction_on_a_plain_stream_is_one_request_with_its_names(log, 
 async def test_idle_loop_on_a_plain_stream_sends_only_its_long_polls(
     log, calls, monkeypatch, kind, route
 ) -> None:
+    async def has_start() -> bool:
+        return await log.committed_offset("g", "orders") is not None
+
     monkeypatch.setattr(topic, "REFRESH_S", 0.01)
     monkeypatch.setattr(topic_worker, "REFRESH_S", 0.01)
     async with getattr(log, kind)("orders", group="g") as items:
-        calls.clear()
         waiting = asyncio.ensure_future(anext(items, None))
+        await until(has_start)
+        calls.clear()
         await until(lambda: any(call.wait_s for call in calls))
         calls.clear()
         await until(lambda: len(calls) >= 10)
