@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from itertools import count
+from math import inf
 
 import pytest
 
@@ -14,13 +15,15 @@ from cute_logger.client import (
     ClusterUnreachable,
     InvalidRequest,
     OutcomeUnknown,
+    Receipt,
     Record,
     RecordTooLarge,
-    Refused,
+    Throttled,
     UnknownStream,
 )
 from cute_logger.client.producer import producer_pool, shared_appends
-from cute_logger.client.transport.calls import sharing
+from cute_logger.client.transport.calls import retry, sharing
+from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.node.requests.admission import access
 from support.activity import ROOT, with_tokens
 from support.lossy_proxy import LossyProxy
@@ -335,13 +338,15 @@ async def test_follower_and_leader_count_each_call(cluster, monkeypatch, is_rela
 
 
 @with_tokens
-@pytest.mark.parametrize(("calls", "admitted"), [(5, 5), (40, 11)])
+@pytest.mark.parametrize(("calls", "admitted"), [(5, 5), (40, 8)])
 async def test_quota_counts_each_call(cluster, monkeypatch, calls: int, admitted: int) -> None:
+    """The quota has room for nine. The refusal of a shared batch counts once, as a probe would."""
+    monkeypatch.setattr(Endpoints, "urls_to_probe", lambda *_: [])
     url = cluster[0].config.http_url
     async with AsyncClient(url, token=ROOT) as root:
         await root.create_stream("s")
         token = await root.create_token("app", "write", requests_per_s=8)
-        async with AsyncClient(url, token=token) as log:
+        async with AsyncClient(url, token=token, timeout=DEADLINE_S) as log:
             ticks = count(10**6, 10**3)
             clock = type("Clock", (), {"monotonic": lambda: next(ticks), "time": access.time.time})
             monkeypatch.setattr(access, "time", clock)
@@ -349,11 +354,10 @@ async def test_quota_counts_each_call(cluster, monkeypatch, calls: int, admitted
                 await asyncio.gather(*(log.produce("s", ["a", "b"]) for _ in range(calls)))
             now = next(ticks)
             clock.monotonic = lambda: now
-            outcomes = await outcomes_of(*(log.produce("s", "c", timeout=3) for _ in range(calls)))
+            monkeypatch.setattr(retry, "pause_s", lambda *_, **__: inf)  # no call is retried
+            outcomes = await outcomes_of(*(log.produce("s", "c") for _ in range(calls)))
             quota = cluster[0].context.access.caller(token)._requests
-    assert sum(not isinstance(each, Refused) for each in outcomes) in range(
-        admitted - 3, admitted + 1
-    )
+    assert Counter(map(type, outcomes)) == Counter({Receipt: admitted, Throttled: calls - admitted})
     assert quota._paid_at >= now - 1 + min(calls, 9) / 8
 
 
