@@ -278,6 +278,7 @@ def test_parent_and_child_keep_working_after_fork(remote: ScriptedNode) -> None:
 
 FINALIZER = """
 import gc
+gc.set_threshold(0)  # when it collects by itself depends on the allocations of all threads
 log = Client([sys.argv[1]])
 class Session:
     def __init__(self):
