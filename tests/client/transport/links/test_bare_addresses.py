@@ -6,16 +6,19 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import closing
+from math import inf
 from pathlib import Path
 
 import pytest
 
 from cute_logger import AsyncClient, Client, ClusterUnreachable, LogHandler
+from cute_logger.client.transport.calls import retry
 from cute_logger.commands.addresses import nodes_first
 from cute_logger.commands.cli.shared import connect
 from cute_logger.commands.health import survey
 from support.certificates import certified
 from support.command import cute_here
+from support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
@@ -121,7 +124,11 @@ def test_missing_ca_file_matters_only_to_a_listed_address(
 async def listener(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, ca: str
 ) -> AsyncIterator[tuple[str, list[bytes]]]:
-    """An address whose other name is in CUTE_SERVER, and the first byte of each connection."""
+    """An address whose other name is in CUTE_SERVER, and the first byte of each connection.
+
+    A call gives up after five attempts, since a short timeout could pass before its first.
+    """
+    monkeypatch.setattr(retry, "pause_s", lambda _, rounds, *__, **___: 0 if rounds < 4 else inf)
     first_bytes = []
 
     async def record(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -140,7 +147,7 @@ async def listener(
 async def test_log_handler_connects_by_tls(listener: tuple[str, list[bytes]]) -> None:
     address, first_bytes = listener
     with closing(LogHandler(address, "logs")) as handler, pytest.raises(ClusterUnreachable):
-        await asyncio.to_thread(handler._opened.client.streams, timeout=1)
+        await asyncio.to_thread(handler._opened.client.streams, timeout=DEADLINE_S)
     assert {*first_bytes} == {TLS_HANDSHAKE}
 
 
@@ -149,8 +156,8 @@ async def test_command_connects_by_tls(
     listener: tuple[str, list[bytes]], monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:
     address, first_bytes = listener
-    monkeypatch.setattr(connect, "FIRST_CONTACT_S", 1)
-    monkeypatch.setattr(survey, "RESPONSE_S", 1)
+    monkeypatch.setattr(connect, "FIRST_CONTACT_S", DEADLINE_S)
+    monkeypatch.setattr(survey, "RESPONSE_S", DEADLINE_S)
     variables = {name: os.environ[name] for name in ("CUTE_SERVER", "CUTE_CA", "CUTE_TOKEN")}
     assert (await cute_here(*words, "--server", address, **variables)).code != 0
     assert {*first_bytes} == {TLS_HANDSHAKE}
