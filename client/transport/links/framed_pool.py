@@ -206,11 +206,13 @@ class FramedPool:
         tls = current_tls_context(self._trust) if url.scheme == "https" else None
         port = url.port or (80 if tls is None else 443)
         connection: FramedConnection | None = None
+        is_ready = False
         try:
             made = partial(FramedConnection, self._token, self._application_name)
             connection = await connect_protocol(made, url.hostname, port, tls)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connection.hello
+            is_ready = connection.is_usable(monotonic())
         except FramesUnsupported as error:
             _log.debug("no framed connection", extra={"node": node, "error": str(error)})
             self._http_only_until[node] = monotonic() + error.for_s
@@ -221,7 +223,7 @@ class FramedPool:
         except OSError as error:
             raise NotSent(failure_reason(error)) from error
         finally:
-            if connection is not None and not connection.is_usable(monotonic()):
+            if connection is not None and not is_ready:
                 await connection.close()
         if (old := self._connections.get(node)) is not None:
             if old.is_usable(monotonic()) and old.frame_bytes_max >= connection.frame_bytes_max:

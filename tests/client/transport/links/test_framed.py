@@ -16,6 +16,7 @@ from cute_logger.client.protocol.frames import (
     append_frame,
     split_frames,
 )
+from cute_logger.client.transport.links import framed_pool
 from cute_logger.client.transport.links.failures import NoResponse, NotSent
 from cute_logger.client.transport.links.framed_pool import FramedAppend, FramedPool
 from support.door import APPEND, DoorEnd, ScriptedDoor, problem, receipt
@@ -278,3 +279,22 @@ async def test_appends_on_one_connection_time_out_each_at_its_own_time(pool) -> 
         assert [type(each) for each in outcomes] == [NoResponse] * 2
         long.cancel()
         await asyncio.gather(long, return_exceptions=True)
+
+
+async def test_opening_that_is_cancelled_as_the_hello_arrives_closes_its_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pool, opened, connect = framed_pool.FramedPool(), [], framed_pool.connect_protocol
+
+    async def connect_until_hello(*arguments):
+        opened.append(connection := await connect(*arguments))
+        opening = asyncio.current_task()
+        connection.hello.add_done_callback(lambda _: opening.cancel())  # as `close` does
+        return connection
+
+    monkeypatch.setattr(framed_pool, "connect_protocol", connect_until_hello)
+    async with ScriptedDoor(answer) as node:
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.create_task(pool._open(node.url))
+        await pool.close()
+        assert opened[0]._transport.is_closing()
