@@ -242,10 +242,9 @@ async def _divergence(
     if has_last or compared.equal_until > last:
         return None
     # Earlier records prove nothing about the last: compaction may have removed another one there.
-    # A rolled-back disk keeps the id, but has the notes of earlier commits.
-    tokens = await source.record_progress(bounds.stream_id, 0, head.number)
-    if head.stream_id == bounds.stream_id and not tokens[1:]:
-        return None
+    # Neither does the stream's id, which a rolled-back disk keeps.
+    if head.token in await source.cluster.noted_tokens(source.name):
+        return None  # by a concurrent run, or under another name of the location
     return f"the record at offset {last} cannot be compared, and the group has no note of it"
 
 
