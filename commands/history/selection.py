@@ -105,10 +105,11 @@ def select_since_restore(
     else:
         later = [each for each in commits if each.stream_id == stream_id]
     start = min((each.start for each in later), default=commits[-1].end)
+    if commits[-1].stream_id != stream_id:
+        return start, []
     parts = [
         (each, range(max(start, each.start), each.end))
         for each in catalog.generation_commits(commits[-1], start)
-        if each.stream_id == stream_id
     ]
     wanted = Wanted(ALL_TIMES, start, (), is_lost_only=False, skips_missing=True)
     return start, [*_present_files(catalog, parts, wanted, lambda _: None)]

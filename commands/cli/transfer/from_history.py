@@ -82,8 +82,8 @@ async def import_history(
                 partitions = await describe_partitions(client, stream)
                 if is_compacted(partitions[0]):
                     newer = stack.enter_context(closing(NewerKeys()))
-                    lost = await asyncio.to_thread(_select_all_lost, catalogs, wanted)
-                    await newer.load(client, partitions, catalogs[0].location, lost)
+                    lost, ever_lost = await asyncio.to_thread(_select_all_lost, catalogs, wanted)
+                    await newer.load(client, partitions, catalogs[0].location, lost, ever_lost)
             batches = _read_chosen(importing, chosen, wanted, newer)
             needs_merge = len({each.catalog.name for each in chosen}) > 1
         if needs_merge:
@@ -175,12 +175,22 @@ def _select(url: str, stream: str, wanted: Wanted) -> tuple[list[Catalog], list[
     return catalogs, chosen
 
 
-def _select_all_lost(catalogs: Sequence[Catalog], wanted: Wanted) -> list[Selection]:
-    """Select the lost records of all times, since an earlier import may have had another range."""
+def _select_all_lost(
+    catalogs: Sequence[Catalog], wanted: Wanted
+) -> tuple[list[Selection], list[Selection]]:
+    """Select the lost records of the chosen generations, and those of all.
+
+    Both have all times, since an earlier import may have had another range.
+    """
     from ...history.selection import select_files
 
-    everything = replace(wanted, times=ALL_TIMES, start=0, skips_missing=True)
-    return select_files(catalogs, everything, lambda _: None)
+    chosen = replace(wanted, times=ALL_TIMES, start=0, skips_missing=True)
+    newest = max(head.generation for each in catalogs if (head := each.head()))
+    every = replace(chosen, generations=range(1, newest + 1))
+    return (
+        select_files(catalogs, chosen, lambda _: None),
+        select_files(catalogs, every, lambda _: None),
+    )
 
 
 async def _read_chosen(

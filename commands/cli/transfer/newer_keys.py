@@ -28,7 +28,7 @@ from ..reading.gaps import pages_skipping_gaps
 
 _SCHEMA = """
     CREATE TABLE newest (
-        key BLOB, partition INT, offset INT, timestamp INT, digest BLOB,
+        key BLOB, partition INT, offset INT, timestamp INT, digest BLOB, is_retained INT,
         precedes_lost INT DEFAULT 0, reuses_offset INT DEFAULT 0,
         copy_of_partition INT, copy_of_generation INT, copy_of_offset INT,
         UNIQUE (key, partition), UNIQUE (partition, offset)
@@ -49,40 +49,53 @@ class NewerKeys:
         partitions: Sequence[StreamInfo],
         location: BackupLocation,
         lost: Sequence[Selection],
+        ever_lost: Sequence[Selection],
     ) -> None:
-        """Read the stream's partitions, and compare them with all `lost` records."""
+        """Read the stream's partitions, and compare them with all `lost` records.
+
+        `ever_lost` also has those of other restores, whose imports are no newer writes.
+        """
         for info in partitions:
             catalog = Catalog(location, *split_partition(info.name))
             # History keeps the tombstones and the trimmed records that the nodes have removed.
             start, copied = await asyncio.to_thread(select_since_restore, catalog, info.id, lost)
             async for _, records in read_selections(copied):
-                self._add(catalog.partition, records)
+                self._add(catalog.partition, records, info.log_start_offset)
             start = min(max(start, info.log_start_offset), info.high_watermark)
             async for page in pages_skipping_gaps(
                 client.read_pages, first_partition(info.name), start, consistency="linearizable"
             ):
-                self._add(catalog.partition, page.records)
+                self._add(catalog.partition, page.records, info.log_start_offset)
         if self._database.total_changes:
             async for selection, records in read_selections(lost):
-                self._compare(selection, records)
+                self._compare_places(selection.catalog.partition, records)
+            async for selection, records in read_selections(ever_lost):
+                self._find_copies(selection, records)
 
-    def _add(self, partition: int, records: Sequence[Record]) -> None:
+    def _add(self, partition: int, records: Sequence[Record], log_start: int) -> None:
         self._database.executemany(
-            "REPLACE INTO newest (key, partition, offset, timestamp, digest)"
-            " VALUES (?, ?, ?, ?, ?)",
-            ((r.key, partition, r.offset, r.timestamp, _digest(r)) for r in records),
+            "REPLACE INTO newest (key, partition, offset, timestamp, digest, is_retained)"
+            " VALUES (?, ?, ?, ?, ?, ?)",
+            (
+                (r.key, partition, r.offset, r.timestamp, _digest(r), r.offset >= log_start)
+                for r in records
+            ),
         )
 
-    def _compare(self, selection: Selection, lost: Sequence[Record]) -> None:
+    def _find_copies(self, selection: Selection, lost: Sequence[Record]) -> None:
+        """Mark the rows that equal a lost record, preferably one of their own partition."""
         partition, generation = selection.catalog.partition, selection.commit.generation
         self._database.executemany(
             "UPDATE newest SET copy_of_partition = ?, copy_of_generation = ?, copy_of_offset = ?"
-            " WHERE key = ? AND digest = ?",
-            ((partition, generation, r.offset, r.key, _digest(r)) for r in lost),
+            " WHERE key = ? AND digest = ?"
+            " AND (partition = ? OR copy_of_partition IS NOT partition)",
+            ((partition, generation, r.offset, r.key, _digest(r), partition) for r in lost),
         )
+
+    def _compare_places(self, partition: int, lost: Sequence[Record]) -> None:
         self._database.executemany(
             "UPDATE newest SET precedes_lost = 1"
-            " WHERE key = ? AND partition = ? AND offset < ? AND timestamp < ?",
+            " WHERE key = ? AND partition = ? AND offset < ? AND timestamp <= ?",
             ((r.key, partition, r.offset, r.timestamp) for r in lost),
         )
         self._database.executemany(
@@ -100,7 +113,8 @@ class NewerKeys:
         """
         is_outdated, is_present = self._database.execute(
             "SELECT max(copy_of_offset IS NULL AND (reuses_offset OR NOT precedes_lost)),"
-            " max(copy_of_partition = ? AND (copy_of_generation, copy_of_offset) >= (?, ?))"
+            " max(is_retained AND copy_of_partition = ?"
+            " AND (copy_of_generation, copy_of_offset) >= (?, ?))"
             " FROM newest WHERE key = ?",
             (selection.catalog.partition, selection.commit.generation, record.offset, record.key),
         ).fetchone()

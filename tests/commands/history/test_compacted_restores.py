@@ -70,6 +70,16 @@ async def back_up(site: Site) -> None:
     await site.cute("backup", "create", site.path.parent / "backups")
 
 
+async def restore_stream(site: Site) -> None:
+    await site.log.delete_stream("logs")
+    await site.cute("backup", "restore-stream", site.path.parent / "backups", "logs")
+
+
+async def recreate_as_topic(site: Site) -> None:
+    await site.log.delete_stream("logs")
+    await site.log.create_stream("logs", COMPACTED, partitions=2)
+
+
 async def import_lost(site: Site, *options: object) -> dict[str, Any]:
     done = await site.cute("import", "logs", site.path, "--lost", "--json", *options)
     return json.loads(done.stdout)
@@ -97,12 +107,14 @@ async def test_restore_is_noticed_after_compaction_of_the_reused_offset(
         async with restored(site) as new:
             await check_loss_is_noticed(new)
     else:
-        await site.log.delete_stream("logs")
-        await site.cute("backup", "restore-stream", site.path.parent / "backups", "logs")
+        await restore_stream(site)
         await check_loss_is_noticed(site)
 
 
-async def test_rolled_back_disk_is_noticed_after_compaction(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_copied_before", [True, False])
+async def test_rolled_back_disk_is_noticed_after_compaction(
+    tmp_path: Path, is_copied_before: bool
+) -> None:
     config = node_config(tmp_path, compaction_period=30)
 
     @asynccontextmanager
@@ -113,7 +125,8 @@ async def test_rolled_back_disk_is_noticed_after_compaction(tmp_path: Path) -> N
     async with started() as site:
         await site.log.create_stream("logs", COMPACTED)
         await put(site, "keep=x")
-        await site.copy()
+        if is_copied_before:
+            await site.copy()
     shutil.copytree(config.data, tmp_path / "snapshot")
     async with started() as site:
         await put(site, "lost=precious")
@@ -124,7 +137,7 @@ async def test_rolled_back_disk_is_noticed_after_compaction(tmp_path: Path) -> N
         await check_loss_is_noticed(site)
 
 
-@pytest.mark.parametrize("proof", ["note", "record", "id"])
+@pytest.mark.parametrize("proof", ["note", "record", "another group"])
 async def test_compacted_stream_that_lost_nothing_continues(site: Site, proof: str) -> None:
     async def check_continues(site: Site, pairs: str, compacted: str) -> None:
         await put(site, pairs)
@@ -135,9 +148,12 @@ async def test_compacted_stream_that_lost_nothing_continues(site: Site, proof: s
     if proof == "record":
         await back_up(site)
     await site.copy()
-    if proof == "id":
-        await site.log.delete_group((await site.log.groups())[0].name)
-        await check_continues(site, "c=2", "a=1 b=1 c=2")
+    if proof == "another group":
+        moved = site.path.rename(site.path.parent / "moved")
+        await put(site, "d=1")
+        await site.cute("history", "copy", "logs", moved)
+        moved.rename(site.path)
+        await check_continues(site, "d=2", "a=1 b=1 c=1 d=2")
     elif proof == "note":
         await back_up(site)
         async with restored(site) as new:
@@ -210,10 +226,13 @@ async def test_lost_records_can_be_imported_in_ranges_of_time(site: Site) -> Non
         assert await stored(new) == "a=0 a=1"
 
 
-async def test_restored_records_that_were_never_copied_are_no_newer_writes(site: Site) -> None:
+@pytest.mark.parametrize("later_ms", [0, 1])
+async def test_restored_records_that_were_never_copied_are_no_newer_writes(
+    site: Site, later_ms: int
+) -> None:
     await put(site, "a=0 b=0", timestamp=RECENT_MS)
     await back_up(site)
-    await put(site, "a=1")
+    await put(site, "a=1", timestamp=RECENT_MS + later_ms)
     await compact(site, "b=0 a=1")
     await site.copy()
     async with restored(site) as new:
@@ -235,8 +254,7 @@ async def test_key_stays_deleted_although_only_history_has_its_tombstone(site: S
 
 
 async def test_key_that_was_written_to_another_partition_since_is_left_out(site: Site) -> None:
-    await site.log.delete_stream("logs")
-    await site.log.create_stream("logs", COMPACTED, partitions=2)
+    await recreate_as_topic(site)
     await put(site, "b=0", partition=1)
     await back_up(site)
     await put(site, "a=old b=old")
@@ -246,3 +264,62 @@ async def test_key_that_was_written_to_another_partition_since_is_left_out(site:
         await new.copy("--new-generation")
         await import_lost(new)
         assert await stored(new) == "b=old"
+
+
+async def test_import_for_an_earlier_restore_is_no_newer_write(site: Site) -> None:
+    await put(site, "keep=x")
+    await back_up(site)
+    for lost in ("a=old", "a=new"):
+        await put(site, lost)
+        await site.copy("--new-generation")
+        await restore_stream(site)
+    await site.copy("--new-generation")
+    for generation in (1, 2):
+        await import_lost(site, "--generation", generation)
+    assert await stored(site) == "keep=x a=old a=new"
+
+
+async def test_key_stays_deleted_after_a_further_restore_that_lost_nothing(site: Site) -> None:
+    await put(site, "keep=x")
+    await back_up(site)
+    await put(site, "a=old")
+    await site.copy()
+    await restore_stream(site)
+    await put(site, "a= c=new")
+    await site.copy("--new-generation")
+    await site.log.trim("logs", 2)
+    shutil.rmtree(site.path.parent / "backups")
+    await back_up(site)
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    await import_lost(site)
+    assert await stored(site) == "c=new"
+
+
+async def test_equal_tombstones_of_two_partitions_are_imported_once(site: Site) -> None:
+    await recreate_as_topic(site)
+    await back_up(site)
+    await put(site, "z=1")
+    for partition in (0, 1):
+        await put(site, "a=", partition, timestamp=RECENT_MS)
+    await put(site, "a=5", partition=1)
+    await site.copy()
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    for _ in range(2):
+        await import_lost(site)
+    assert (await stored(site), await stored(site, "logs@1")) == ("z=1 a=", "a= a=5")
+
+
+async def test_trimmed_import_of_lost_records_is_repeated_only_on_request(site: Site) -> None:
+    await back_up(site)
+    await put(site, "a=1 b=1")
+    await site.copy()
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    await import_lost(site)
+    await site.copy()
+    await site.log.trim("logs", 2)
+    assert "--again" in (await site.cute("import", "logs", site.path, "--lost", code=1)).stderr
+    await import_lost(site, "--again")
+    assert await stored(site) == "a=1 b=1"
