@@ -12,6 +12,7 @@ from cute_logger.client.global_order.options import Headers
 from cute_logger.client.record import Record
 from cute_logger.common.contains import contains_filter, excluded_texts
 from cute_logger.common.headers import to_stored
+from cute_logger.common.moments import ALL_TIMES
 from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.common.where import field_names, source_named
 from cute_logger.node.requests.queries import field_filter
@@ -19,8 +20,6 @@ from cute_logger.replication.streams.search.filter import Filter
 from cute_logger.replication.streams.search.query import Query
 from cute_logger.replication.streams.search.where import build_items
 from cute_logger.storage.batches.record import StoredRecord
-
-ALL_TIMES = range(-(2**63), 2**63)
 
 Predicate: TypeAlias = Callable[[Record], bool]
 

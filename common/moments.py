@@ -25,6 +25,8 @@ from .written_dates import hour_of_day, to_iso, why_no_such_day
 
 END_MS: Final = 2**63 - 1
 """A timestamp later than any record's, in ms."""
+ALL_TIMES: Final = range(-(2**63), 2**63)
+"""The timestamps that a record can have."""
 SECONDS_END: Final = 10**10
 """Timestamps below this may be seconds mistaken for ms: it is 2286 in seconds, April 1970 in ms."""
 NOT_BEFORE: Final = "cute-not-before"

@@ -14,6 +14,7 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import caller_of
 from cute_logger.client.partitions import first_partition, topic_name
 from cute_logger.client.record import Record
+from cute_logger.common.moments import ALL_TIMES
 
 UNBOUNDED = range(-(2**63), 2**63)
 
@@ -58,7 +59,7 @@ class Selection:
         )
 
     async def _test_for(self, partition: str) -> Callable[[Record], bool] | None:
-        from ..record_filters import ALL_TIMES, field_names_of, predicate  # imports parts of a node
+        from ..record_filters import field_names_of, predicate  # imports parts of a node
 
         names = "contains", "ignore_case", "where", "level", "excludes"
         wanted = record_filter(*map(self._filters.get, names))

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from cute_logger.client.record import Record
+from cute_logger.common.moments import ALL_TIMES
 from cute_logger.common.units import count_text
 
 from ..backup.catalog import time_text
-from ..record_filters import ALL_TIMES
 from .catalog import Catalog, Commit, DataFile, HistoryError, MissingFile
 from .inventory import read_chain
 from .parquet import read_published

@@ -17,13 +17,13 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import require_latest_state
 from cute_logger.client.partitions import topic_name
 from cute_logger.client.record import Record
+from cute_logger.common.moments import ALL_TIMES
 from cute_logger.storage.spooled_merge import SpooledMerge
 
 from ...admin.state_streams import is_compacted
 from ...backup.location import parse_location
 from ...history.catalog import COMMITS, Catalog, HistoryError, MissingFile, catalogs_in
 from ...platforms.paths import with_slashes
-from ...record_filters import ALL_TIMES
 from ..history import require_extra
 from ..shared.storage_errors import report_errors
 from .importing import ImportRun, describe_partitions

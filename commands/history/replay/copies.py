@@ -16,11 +16,11 @@ from cute_logger.client.models.log import LogGap
 from cute_logger.client.models.streams import Page
 from cute_logger.client.partitions import stored_name
 from cute_logger.client.record import Record
+from cute_logger.common.moments import ALL_TIMES
 from cute_logger.replication.model.partitions import split_partition
 from cute_logger.storage.errors import StorageError
 
 from ...backup.location import BackupLocation, Folder, UnreachableLocation, UnreadableFile
-from ...record_filters import ALL_TIMES
 from ..catalog import Catalog, Commit
 from ..cluster import Cluster, has_tombstones
 from .partition import Partition, Step

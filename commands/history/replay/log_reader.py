@@ -21,9 +21,10 @@ from cute_logger.client.models.log import LogGap, LogPage, stream_number
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.parameters.arguments import checked_patterns
 from cute_logger.client.partitions import stored_name
+from cute_logger.common.moments import ALL_TIMES
 
 from ...admin.state_streams import is_compacted
-from ...record_filters import ALL_TIMES, Predicate, field_names_of, predicate
+from ...record_filters import Predicate, field_names_of, predicate
 from ..cluster import Cluster
 from .copies import FRESH_S, Copies, Copy, first_since, in_parallel, run
 from .merge import Merge, Trimmed, ambiguous_trims

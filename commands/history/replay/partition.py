@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from cute_logger.client.models.log import stream_number
 from cute_logger.client.record import Record
+from cute_logger.common.moments import ALL_TIMES
 from cute_logger.storage.errors import StorageError
 
-from ...record_filters import ALL_TIMES
 from ..catalog import Catalog, Commit, DataFile
 from ..source import content_of
 from .chain import Chain

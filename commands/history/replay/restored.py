@@ -18,8 +18,8 @@ from cute_logger.client.errors import BeyondHighWatermark, OffsetTrimmed, Unknow
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.models.log import LogGap, stream_number
 from cute_logger.client.record import Record
+from cute_logger.common.moments import ALL_TIMES
 
-from ...record_filters import ALL_TIMES
 from ..cluster import Cluster
 from ..source import content_of
 from .copies import Copies, in_parallel, run

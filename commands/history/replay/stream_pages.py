@@ -16,10 +16,11 @@ from cute_logger.client.api.read_options import ReadOptions, to_epoch_ms
 from cute_logger.client.errors import Gap, OffsetTrimmed, Refused
 from cute_logger.client.models.streams import READ_BYTES, Page
 from cute_logger.client.record import Record
+from cute_logger.common.moments import ALL_TIMES
 from cute_logger.common.type_mismatch import TypeMismatch
 
 from ...admin.state_streams import is_compacted
-from ...record_filters import ALL_TIMES, Predicate, field_names_of, predicate
+from ...record_filters import Predicate, field_names_of, predicate
 from ..catalog import Commit
 from ..cluster import Cluster
 from .copies import FRESH_S, Copies, Copy, first_since, read, run
