@@ -14,6 +14,7 @@ from itertools import count
 import click
 
 from cute_logger.client.errors import StreamExists
+from cute_logger.common.moments import ALL_TIMES
 from cute_logger.common.partitioners import Partitioner
 from cute_logger.common.units import count_text
 
@@ -165,7 +166,9 @@ async def import_(
     since, offset = (start.timestamp, start.offset or 0) if start else (None, 0)
     if offset < 0:
         raise click.UsageError(f"--from: expected a time or an offset from 0 on, got {offset}")
-    times = range(-(2**63) if since is None else since, 2**63 if until is None else until)
+    times = range(
+        ALL_TIMES.start if since is None else since, ALL_TIMES.stop if until is None else until
+    )
     layout = LayoutOptions(separator, header_line)
     check_format_options(encoding, layout, is_rows=is_rows)
     _check_key_options(partitioner, is_by_key=is_by_key, is_again=is_again)
