@@ -1,4 +1,4 @@
-# docker build --file deploy/docker/Dockerfile --tag cute-logger --tag cute-logger:0.17.0 .
+# docker build --file deploy/docker/Dockerfile --tag cute-logger --tag cute-logger:0.18.0 .
 FROM python:3.14-slim-bookworm AS build
 COPY deploy/docker/requirements.txt /src/deploy/docker/
 RUN python -m venv /opt/cute \

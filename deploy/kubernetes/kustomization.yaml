@@ -23,7 +23,7 @@ components:
 images:
   - name: cute-logger
     newTag: latest
-  # - { name: cute-logger, newTag: 0.17.0 }  # version-tag
+  # - { name: cute-logger, newTag: 0.18.0 }  # version-tag
 # The folder `secrets` is never committed.
 secretGenerator:
   # Its name gets a hash of its content, so a new token replaces the pods, which read it at startup.
