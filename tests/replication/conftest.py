@@ -8,6 +8,7 @@ import pytest
 
 from cute_logger.replication.config import Limits, Timing
 from cute_logger.replication.streams.snapshots import source_choice
+from support.patience import relax
 from support.replicas import PATIENT, Cluster, MakeCluster
 
 
@@ -16,7 +17,7 @@ async def make_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[MakeCluster]:
     # On a busy machine the leader can seem far away, and a follower would serve its snapshot.
-    monkeypatch.setattr(source_choice, "FAR_S", math.inf)
+    relax(monkeypatch, source_choice, FAR_S=math.inf)
     clusters: list[Cluster] = []
 
     async def make(

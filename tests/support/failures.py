@@ -48,7 +48,7 @@ class LogsInReports:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(
-        self, item: pytest.Function
+        self, item: pytest.Item
     ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
         if report.failed:
@@ -57,7 +57,7 @@ class LogsInReports:
             report.sections += [(f"End of {name}", _last_lines(end)) for name, end in logs if end]
         if report.when == "teardown":
             _commands.clear()
-            folder = item.funcargs.get("tmp_path")
+            folder = getattr(item, "funcargs", {}).get("tmp_path")
             if folder is not None and folder.exists():  # pytest reuses the name of a removed one
                 self._unrelated.add(folder)
         return report

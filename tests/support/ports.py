@@ -25,6 +25,11 @@ def free_ports(count: int) -> list[int]:
     return [next(_ports()) for _ in range(count)]
 
 
+def restart_ports() -> None:
+    """Hand out the same ports again, in the same order."""
+    _ports.cache_clear()
+
+
 @cache
 def _ports() -> Iterator[int]:
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))

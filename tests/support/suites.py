@@ -41,6 +41,10 @@ SLOW_FOLDERS: Final = (
 """Folders whose default is `slow`."""
 CORE_FOLDER: Final = "replication/raft/"
 """The folder whose default is `quick_core`. That of all remaining folders is `quick`."""
+SIMULATED_FOLDERS: Final = ("client/", "commands/", "node/", "replication/")
+"""Folders whose tests run on the simulated operating system, unless they are marked `real`."""
+REAL_FOLDERS: Final = ("client/eventsourcing/", "node/ui/")
+"""The exceptions among their subfolders, whose fixtures start processes."""
 FIRST: Final = ("test_released_examples.py", *SLOW_FOLDERS, "test_", "testing/")
 """Paths that run first, in this order, so that no long file starts last and delays a run."""
 PARTS: Final = {
@@ -102,6 +106,12 @@ def has_tests_in_suite(path: Path, suite: str) -> bool:
     if path.is_dir():
         return any(suite in collecting_suites(file) for file in path.rglob("test_*.py"))
     return path.match("test_*.py") and suite in collecting_suites(path)
+
+
+def is_real_by_default(file: Path) -> bool:
+    """Return whether a file's tests run on the real operating system even without a marker."""
+    name = _name(file)
+    return not name.startswith(SIMULATED_FOLDERS) or name.startswith(REAL_FOLDERS)
 
 
 def rank_of(file: Path) -> int:

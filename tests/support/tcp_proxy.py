@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from asyncio import StreamReader, StreamWriter
 from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
@@ -16,6 +17,8 @@ Address: TypeAlias = tuple[str, int]
 Chunks: TypeAlias = AsyncIterator[bytes]
 
 CHUNK_BYTES: Final = 1 << 20
+REST_OF_LINE_S: Final = 0.1
+_PART_OF_LINE: Final = re.compile(rb"[A-Z]{1,7}( (/[^\r\n]*)?)?")
 
 
 class TcpProxy:
@@ -151,6 +154,16 @@ class SilentAddress(TcpProxy):
 
 async def read_chunks(reader: StreamReader) -> Chunks:
     while data := await reader.read(CHUNK_BYTES):
+        yield data
+
+
+async def read_request_lines(reader: StreamReader) -> Chunks:
+    """Like `read_chunks`, but a chunk that begins an HTTP request has its whole first line."""
+    async for data in read_chunks(reader):
+        with suppress(TimeoutError):  # it was the end of a body or of a frame
+            async with asyncio.timeout(REST_OF_LINE_S):
+                while _PART_OF_LINE.fullmatch(data) and (rest := await reader.read(CHUNK_BYTES)):
+                    data += rest
         yield data
 
 

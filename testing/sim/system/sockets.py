@@ -260,7 +260,7 @@ class Socket:
             kernel.refuse("UDP and Unix sockets are not simulated: use TCP")
 
 
-def socketpair(*_: int) -> tuple[Socket, Socket]:
+def socketpair(*_: int, **__: int) -> tuple[Socket, Socket]:
     one, other = Socket(socket.AF_UNIX), Socket(socket.AF_UNIX)
     one._endpoint.pair_with(other._endpoint)
     return one, other

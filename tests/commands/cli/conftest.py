@@ -9,15 +9,17 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from cute_logger.client import AsyncClient, Client
+from cute_logger.commands.admin import calls
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import Finished, cute_here
+from support.patience import relax
 from support.scripted_node import ScriptedNode
 
 
 @pytest.fixture(autouse=True)
 def patient_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the lookups for warnings finish on a slow machine."""
-    monkeypatch.setattr("cute_logger.commands.admin.calls.ADVISORY_S", 20.0)
+    relax(monkeypatch, calls, ADVISORY_S=20.0)
 
 
 @pytest.fixture

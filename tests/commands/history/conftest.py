@@ -17,6 +17,7 @@ from cute_logger.client.record import known_ms
 from cute_logger.commands.history.replay import copies
 from support.command import Finished, cute_here
 from support.parquet import rows_in
+from support.patience import relax
 from support.waiting import DEADLINE_S
 
 from ...node.conftest import Node
@@ -63,9 +64,8 @@ class Site:
 @pytest.fixture(autouse=True)
 def patient_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the time limits of the requests for warnings, which a busy machine would exceed."""
-    monkeypatch.setattr(partial_results, "_CHECK_S", DEADLINE_S)
-    monkeypatch.setattr(copies, "_OPTIONAL_S", DEADLINE_S)
-    monkeypatch.setattr(copies, "_UNLIKELY_S", DEADLINE_S)
+    relax(monkeypatch, partial_results, _CHECK_S=DEADLINE_S)
+    relax(monkeypatch, copies, _OPTIONAL_S=DEADLINE_S, _UNLIKELY_S=DEADLINE_S)
 
 
 @pytest.fixture
