@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 FEATURE_LEVEL_HEADER: Final = "Cute-Feature-Level"
-"""Response header with the cluster's feature level, once a bare name means the whole topic."""
+"""Response header with the cluster's feature level, by which clients of 0.17.0 recognize topics."""
 FIRST_PARTITION_HEADER: Final = "Cute-First-Partition"
 """Request header that lists the bare names which mean `NAME@0`, separated by commas."""
 

@@ -125,10 +125,7 @@ class TopicLease(HeldLease):
             return await self._log._request_lease(
                 self._group, partition, self._marked_holder, ttl_ms, **options
             )
-        lease = await self._topic.ask_first(partial(super()._send, ttl_ms=ttl_ms, **options))
-        if self._topic.is_plain and lease.stream != self._topic.name:
-            self._topic.note_partitions(2)
-        return lease
+        return await self._topic.ask_first(partial(super()._send, ttl_ms=ttl_ms, **options))
 
     async def _fetch_position(self) -> GroupPosition | None:
         return await self._topic.ask_first(

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 
 from ..errors import SessionLost, UnknownStream
 from ..models.streams import Page, StoredPage
-from ..partitions import partition_required
 from ..protocol.frames import PageHead
 from ..protocol.undecoded import UndecodedBatches
 from ..read_budget import PageDecoder
@@ -193,9 +192,6 @@ class PushedPages:
 
 
 def _stored_page(stream: str, head: PageHead, batches: bytes) -> StoredPage:
-    """Raises PartitionRequired if the node has pushed a topic's first partition for the topic."""
-    if head.partitions > 1 and "@" not in stream:
-        raise partition_required(stream, head.partitions)
     return StoredPage(
         stream,
         UndecodedBatches(batches, head.offset, head.next_offset),

@@ -29,14 +29,9 @@ async def check_late_write(request: Request, timeout_s: float) -> None:
 def _named_streams(request: Request, body: bytes) -> list[str]:
     """Return the stored names of the streams in the request's path, parameters and body."""
     streams = [request.target.stored] if request.target.stored else []
-
-    def collect(name: str, _: str | None) -> str:
-        streams.append(resolve_name(name).stored)
-        return name
-
-    if request.traits.rename_in_body is not None:
+    if (streams_in_body := request.traits.streams_in_body) is not None:
         with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # it is invalid
-            request.traits.rename_in_body(request, body, collect)
+            streams += [resolve_name(name).stored for name in streams_in_body(request, body)]
     return streams
 
 

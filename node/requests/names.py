@@ -48,8 +48,8 @@ class StreamName(NamedTuple):
     is_bare: bool
     """True if it names no partition, and so means the whole topic if the stream is one."""
     has_earlier_meaning: bool = False
-    """True for a bare name that means what it does below level 10: the first partition, except to
-    conditions, `partition=`, lists of partitions, and changes of the stream."""
+    """True for a bare name that `Cute-First-Partition` lists. It means the first partition, except
+    to conditions, `partition=`, lists of partitions, and changes of the stream."""
     routing: Routing | None = None
     """The routing with which an append by this name begins."""
 

@@ -65,8 +65,8 @@ TABLE: Final[Mapping[str, Row]] = {
         404,
         "No record has this key",
         "The key is absent, or its newest record is a tombstone at the offset `deleted_at`, in a"
-        " topic of the partition `stream`. Below feature level 10, only the first of a topic's"
-        " `partitions` was searched.",
+        " topic of the partition `stream`. With `Cute-First-Partition`, only the first of a"
+        " topic's `partitions` was searched.",
         ("deleted_at", "stream", "partitions"),
     ),
     "unknown_index": Row(

@@ -87,7 +87,7 @@ class Routing(NamedTuple):
 TO_FIRST: Final = Routing(-1, None, is_ready=True)
 """Marks an append that stays in the first partition, but whose conditions may cover the topic."""
 UNROUTED: Final = Routing(1, None, is_ready=True)
-"""The routing of a stream with one partition, and of every stream below feature level 10."""
+"""The routing of a stream with one partition."""
 
 
 def is_routed(routing: Routing | None) -> TypeGuard[Routing]:

@@ -80,9 +80,9 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     rack: str | None = None
     """The sender's rack, if it has one."""
     opening: Opening | None = None
-    """The sender's log at its start; None from the previous release."""
+    """The sender's log at its start; None only from releases that are refused."""
     root_proofs: tuple[bytes, ...] = ()
-    """Proof of each of the sender's root tokens (`RootKeys`); from `levels.TOKEN_MODES` on."""
+    """Proof of each of the sender's root tokens (`RootKeys`)."""
 
     @property
     def is_empty(self) -> bool:
@@ -204,7 +204,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
     memory: MemoryLimit | None = None
     """The sender's memory limit; None if it has none."""
     commit_mark: CommitMark | None = None
-    """The sender's own mark; None from the previous release."""
+    """The sender's own mark."""
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -12,9 +12,8 @@ import msgspec
 import xxhash
 
 from ...client import AsyncClient
-from ...client.partitions import first_partition, topic_name
+from ...client.partitions import first_partition
 from ...client.transport.links.trust import load_ca_context
-from ...common.partitions import FIRST_PARTITION_HEADER
 from .observations import HEADER, ServedRecords, record_digest
 
 RESPONSE_S: Final = 8.0
@@ -60,8 +59,7 @@ async def _read_from(
     marks: list[bytes] = []
     value_marks: list[bytes] = []
     digest = xxhash.xxh3_128()
-    # Unlike `NAME@0`, this means the first partition for nodes of every supported release.
-    headers = {"Accept": "application/msgpack", FIRST_PARTITION_HEADER: topic_name(stream)}
+    headers = {"Accept": "application/msgpack"}
     while (offset := start + len(marks)) < end:
         query = {
             "offset": str(offset),
@@ -70,7 +68,7 @@ async def _read_from(
             "consistency": "linearizable",
         }
         async with session.get(
-            f"{url}/v1/streams/{stream}/records",
+            f"{url}/v1/streams/{first_partition(stream)}/records",
             params=query,
             headers=headers,
         ) as response:

@@ -183,8 +183,8 @@ REQUEST_HEADERS: Final = {
     "Cute-Cluster": "The expected cluster id. Nodes of another cluster refuse the request.",
     "Cute-Attempt": "The call's id, the attempt's number and a ticket. With them, no attempt takes"
     " effect after a later one.",
-    "Cute-First-Partition": "Names of streams, separated by commas, that keep the meaning that"
-    " they have below feature level 10. An entry `NAME@0` makes NAME mean exactly that partition.",
+    "Cute-First-Partition": "Deprecated: use `NAME@0`. Names of topics, separated by commas, that"
+    " mean their first partition. An entry `NAME@0` makes NAME mean exactly that partition.",
     "Cute-If-Stream-Id": "A condition: the stream's id. Any other stream is `unknown_stream`.",
     "Cute-Prefer-Index": "A Raft index and a wait in ms, such as `42;500`. A fit node waits that"
     " long for the index, at most 1 s, and then serves the read with or without it.",
@@ -206,8 +206,7 @@ RESPONSE_HEADERS: Final = {
     "Cute-Term": "The Raft term.",
     "Cute-Index": "This node's Raft index. A read that passes it as `after` is at least as new.",
     "Cute-Cluster": "The cluster's id.",
-    "Cute-Feature-Level": "The cluster's feature level, from 10 on: a topic's name means all its"
-    " partitions.",
+    "Cute-Feature-Level": "Deprecated: use `GET /v1/cluster`. The cluster's feature level.",
     "Cute-Unfit": "If clients should leave this node: `not_a_member`, `stalled` or `no_leader`.",
     "Cute-Request-Id": "The request's id, as in the logs.",
     "Cache-Control": "`no-store`: a cached response would be stale.",

@@ -66,7 +66,7 @@ class SharedReads:
             self._count -= 1
 
     def keep_apart(self, form: ReadForm) -> None:
-        """Let reads go alone for a while: their results are large or slow, or the node is older."""
+        """Let reads go alone for a while: their results are large or slow, or none was shared."""
         if len(self._apart_until) >= _APART_MAX:
             self._apart_until.clear()
         self._apart_until[form] = monotonic() + APART_S

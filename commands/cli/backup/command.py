@@ -107,7 +107,6 @@ async def create(
     Several clusters can share one URL.
     """
     from cute_logger.client.api.backups import BackupCalls
-    from cute_logger.replication.levels import NEWEST_LEVEL
 
     from ...backup.create import (
         avoided_learner,
@@ -129,7 +128,7 @@ async def create(
         async with connected_client(",".join(urls)) as client:
             await check_predecessors(client, predecessors)
             with byte_progress("copying") as bar:
-                calls = BackupCalls(client, NEWEST_LEVEL)
+                calls = BackupCalls(client)
                 taken = await create_backup(calls, location, bar, info)
     made, removed, failure = taken.backup, list[str](), None
     for warning in taken.warnings:
@@ -220,7 +219,6 @@ async def follow(url: str, keep: int, every: int, server: str | None) -> None:
     """
     from cute_logger.client.api.backups import BackupCalls
     from cute_logger.client.api.base import Calls
-    from cute_logger.replication.levels import NEWEST_LEVEL
 
     from ...backup.archiver import Archiver
 
@@ -228,8 +226,8 @@ async def follow(url: str, keep: int, every: int, server: str | None) -> None:
         location = parse_location(url)
         async with create_client(Calls, server) as reads, create_client(Calls, server) as reports:
             archiver = Archiver(
-                BackupCalls(reads, NEWEST_LEVEL),
-                BackupCalls(reports, NEWEST_LEVEL),
+                BackupCalls(reads),
+                BackupCalls(reports),
                 location,
                 every_s=every / 1000,
                 keep_s=keep / 1000,

@@ -91,7 +91,6 @@ async def _report_to_cluster(
     from cute_logger.client import CuteError
     from cute_logger.client.api.backups import BackupCalls
     from cute_logger.client.api.base import Calls
-    from cute_logger.replication.levels import NEWEST_LEVEL
 
     from ...backup.verify import report_verification
 
@@ -102,7 +101,7 @@ async def _report_to_cluster(
             if owners and info.cluster_id not in owners:
                 return []
             warning = await report_verification(
-                BackupCalls(client, NEWEST_LEVEL), info.cluster_id, location, found
+                BackupCalls(client), info.cluster_id, location, found
             )
     except (CuteError, OSError, click.UsageError) as error:
         warning = f"the result is not recorded in the cluster: {error}"

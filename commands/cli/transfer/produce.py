@@ -125,7 +125,7 @@ def _value_advice(text: str) -> str:
     "is_by_key",
     "--by-key",
     is_flag=True,
-    help="Send keys to their partitions also with --if-offset, and during a cluster's upgrade.",
+    help="Send keys to their partitions also with --if-offset.",
 )
 @partitioner_option
 @click.option(

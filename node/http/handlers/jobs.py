@@ -42,7 +42,7 @@ from ..forwarded_jobs import SHORT_OF_ROOM, jobs_header
 from ..leader_watch import MARGIN_S
 from ..listings import ListingEncoder, respond_with_listing
 from ..origin import FORWARDED
-from ..request import Rename, Request, long_poll
+from ..request import Request, long_poll
 from ..responses import check_room, encode_records, has_room, send, send_encoded
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member, with_public_stream
 from .reads import records_for_response
@@ -208,15 +208,11 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         return await call.run(failed, wait_s)
 
 
-def rename_streams(request: Request, raw: bytes, rename: Rename) -> bytes:
-    """Return a worker's body with its stream for dead letters renamed."""
+def named_streams(request: Request, raw: bytes) -> list[str]:
+    """Return the stream for dead letters in a worker's body, if it has one."""
     codec = msgspec.msgpack if request.content_type == MSGPACK else msgspec.json
     body = codec.decode(raw.removeprefix(BOM_UTF8), type=WorkBody)
-    if body.dead_letters is UNSET or rename(body.dead_letters, None) == body.dead_letters:
-        return raw
-    return bytes(
-        codec.encode(msgspec.structs.replace(body, dead_letters=rename(body.dead_letters, None)))
-    )
+    return [] if body.dead_letters is UNSET else [body.dead_letters]
 
 
 class _Recipient:

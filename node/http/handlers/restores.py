@@ -69,7 +69,7 @@ async def begin_restore(request: Request, query: WriteQuery, body: BeginBody) ->
     """Begin or resume the restore of a stream.
 
     It ends any other run for this name, and keeps that run's batches if the source is the same. A
-    restore that gets no piece for an hour is discarded. Requires feature level 10.
+    restore that gets no piece for an hour is discarded.
     """
     name, outline = _checked_stream(body), body.outline
     if body.requires_tokens and request.context.access.is_open:

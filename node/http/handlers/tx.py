@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 from aiohttp import web
-from msgspec import UNSET, Meta, Raw, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
 from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.model.types import (
@@ -32,7 +32,7 @@ from ...requests.writes.key_routing import transact_routed
 from ...stream_settings import RECORDS_MAX
 from ..bodies import MSGPACK, end_work
 from ..body_counts import PARTS_MAX
-from ..request import Rename, Request
+from ..request import Request
 from ..responses import respond
 from .groups import LeaseNumber, Metadata, lease_number, with_public_stream
 from .records import (
@@ -114,35 +114,17 @@ def appended_streams(request: Request) -> list[str]:
     return [part.stream for part in outline.appends or ()]
 
 
-class _NamedPart(msgspec.Struct, forbid_unknown_fields=True):
-    """A part of any kind, of which only the stream is decoded."""
-
-    stream: str
-    records: Raw | UnsetType = UNSET
-    condition: Raw | UnsetType = msgspec.field(name="if", default=UNSET)
-    producer: Raw | UnsetType = UNSET
-    group: Raw | UnsetType = UNSET
-    offset: Raw | UnsetType = UNSET
-    offsets: Raw | UnsetType = UNSET
-    lease: Raw | UnsetType = UNSET
-    stream_id: Raw | UnsetType = UNSET
-    metadata: Raw | UnsetType = UNSET
+class _NamedParts(_Outline):
+    commits: Annotated[list[_PartOutline], Meta(max_length=PARTS_MAX)] | None = None
+    jobs: Annotated[list[_PartOutline], Meta(max_length=PARTS_MAX)] | None = None
 
 
-class _NamedParts(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    appends: Annotated[list[_NamedPart], Meta(max_length=PARTS_MAX)] | None = None
-    commits: Annotated[list[_NamedPart], Meta(max_length=PARTS_MAX)] | None = None
-    jobs: Annotated[list[_NamedPart], Meta(max_length=PARTS_MAX)] | None = None
-
-
-def rename_streams(request: Request, raw: bytes, rename: Rename) -> bytes:
-    """Return a transaction's body with the stream of each part renamed."""
+def named_streams(request: Request, raw: bytes) -> list[str]:
+    """Return the stream of each part of a transaction's body."""
     codec = msgspec.msgpack if request.content_type == MSGPACK else msgspec.json
     body = codec.decode(raw.removeprefix(BOM_UTF8), type=_NamedParts)
-    for kind, parts in msgspec.structs.asdict(body).items():
-        for at, part in enumerate(parts or ()):
-            part.stream = rename(part.stream, part_place(kind, at))
-    return bytes(codec.encode(body))
+    kinds = body.appends, body.commits, body.jobs
+    return [part.stream for parts in kinds for part in parts or ()]
 
 
 def requested_streams(request: Request) -> list[str]:
