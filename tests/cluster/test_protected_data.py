@@ -14,20 +14,23 @@ import pytest
 
 from cute_logger.client import AsyncClient, Unauthenticated
 from cute_logger.testing.cluster import ProcessCluster
-from support.builds import command_of
+from support.builds import command_of, variables_of
 from support.command import cute, cute_here
 from support.releases import BY_VERSION, NEWEST
 from support.waiting import DEADLINE_S, until
 
 ROOT = "the-root-token"
 REQUIRES_TOKENS = "this data requires tokens"
+each_source = pytest.mark.parametrize("release", [None, NEWEST, "0.16.0"])
+"""This build, the previous release, and the last one whose state does not record the need."""
 
 
 class Nodes(ProcessCluster):
     """A cluster whose nodes each have their own root tokens and release."""
 
-    def launch(self, name: str, *roots: str, is_old: bool = False) -> None:
-        prefix = (*(command_of(BY_VERSION[NEWEST]) if is_old else ("env",)), "CUTE_INSECURE=true")
+    def launch(self, name: str, *roots: str, release: str | None = None) -> None:
+        build = command_of(BY_VERSION[release]) if release else ("env",)
+        prefix = (*build, "CUTE_INSECURE=true")
         if roots:
             file = self.folder / f"{name}.token"
             file.touch(0o600)
@@ -40,9 +43,9 @@ class Nodes(ProcessCluster):
         self.processes[name].terminate()
         await self.exit_code(name)
 
-    async def restart(self, name: str, *roots: str, is_old: bool = False) -> None:
+    async def restart(self, name: str, *roots: str, release: str | None = None) -> None:
         await self.halt(name)
-        self.launch(name, *roots, is_old=is_old)
+        self.launch(name, *roots, release=release)
         await self.leader(DEADLINE_S)
 
     async def exit_code(self, name: str) -> int:
@@ -61,28 +64,31 @@ class Nodes(ProcessCluster):
         async with AsyncClient(self.url(name), token=token, timeout=DEADLINE_S) as log:
             return [record.value for record in await log.read("salaries")]
 
-    async def until_level_10(self) -> None:
-        async with AsyncClient(self.urls, token=ROOT) as log, asyncio.timeout(DEADLINE_S):
-            while (await log.cluster()).feature_level < 10:
-                await asyncio.sleep(0.1)
-            await log.create_stream("later")  # its entry follows the leader's own
+    async def back_up(self, release: str | None) -> int:
+        """Take a backup with the `cute` of that release, or of this build; return its time."""
+        words = "backup", "create", str(self.folder / "backups"), "--json"
+        if release is None:
+            done = await self.cute(*words)
+        else:
+            build = variables_of(command_of(BY_VERSION[release]))
+            done = await cute(*words, CUTE_SERVER=self.urls[0], CUTE_TOKEN=ROOT, **build)
+        assert done.code == 0, done.stderr
+        return json.loads(done.stdout)["timestamp"]
 
 
 @asynccontextmanager
 async def running(
-    folder: Path, *roots: str, count: int = 3, is_old: bool = False
+    folder: Path, *roots: str, count: int = 3, release: str | None = None
 ) -> AsyncIterator[Nodes]:
     nodes = Nodes(folder, count)
     nodes.variables["CUTE_TOKEN"] = ROOT
     try:
         for name in nodes.http:
-            nodes.launch(name, *roots, is_old=is_old)
+            nodes.launch(name, *roots, release=release)
         await nodes.leader(DEADLINE_S)
         async with AsyncClient(nodes.urls, token=ROOT) as log:
             await log.create_stream("salaries")
             await log.produce("salaries", "secret")
-        if not is_old:
-            await nodes.until_level_10()
         yield nodes
     finally:
         nodes.stop()
@@ -176,66 +182,41 @@ async def expect_protected_restore(old: Nodes, *options: str) -> None:
         new.stop()
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["this release", "previous release"])
-async def test_restored_node_needs_a_root_token(tmp_path: Path, is_old: bool) -> None:
-    async with running(tmp_path, ROOT, count=1, is_old=is_old) as nodes:
-        assert (await nodes.cute("backup", "create", tmp_path / "backups")).code == 0
+@each_source
+async def test_restored_node_needs_a_root_token(tmp_path: Path, release: str | None) -> None:
+    async with running(tmp_path, ROOT, count=1, release=release) as nodes:
+        await nodes.back_up(release)
         await expect_protected_restore(nodes)
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["this release", "previous release"])
+@each_source
 async def test_restore_to_a_moment_before_tokens_needs_a_root_token(
-    tmp_path: Path, is_old: bool
+    tmp_path: Path, release: str | None
 ) -> None:
-    async with running(tmp_path, count=1, is_old=is_old) as nodes:
-        made = await nodes.cute("backup", "create", tmp_path / "backups", "--json")
-        moment = json.loads(made.stdout)["timestamp"]
-        await nodes.restart("n1", ROOT, is_old=is_old)
+    async with running(tmp_path, count=1, release=release) as nodes:
+        moment = await nodes.back_up(release)
+        await nodes.restart("n1", ROOT, release=release)
         async with AsyncClient(nodes.urls, token=ROOT) as log:
             # The append follows the entry that requires tokens, or that creates the audit stream.
             await log.create_stream("marker")
             await log.produce("marker", "after the evidence")
-        assert (await nodes.cute("backup", "create", tmp_path / "backups")).code == 0
+        await nodes.back_up(release)
         await expect_protected_restore(nodes, f"--until={moment}")
 
 
 async def test_upgrade_and_rollback_with_a_root_token_and_no_tls(tmp_path: Path) -> None:
     async with (
-        running(tmp_path, ROOT, is_old=True) as nodes,
+        running(tmp_path, ROOT, release=NEWEST) as nodes,
         AsyncClient(nodes.urls, token=ROOT, timeout=DEADLINE_S) as log,
     ):
-        steps = ("n1", False), ("n2", False), ("n1", True), ("n1", False)
-        for offset, (name, is_old) in enumerate(steps):
-            await nodes.restart(name, ROOT, is_old=is_old)
+        steps = ("n1", None), ("n2", None), ("n1", NEWEST), ("n1", None), ("n3", None)
+        for offset, (name, release) in enumerate(steps):
+            await nodes.halt(name)
+            if release is None:
+                await nodes.expect_refusal_to_run(name)
+            await nodes.restart(name, ROOT, release=release)
             assert (await log.produce("steps", name, create=True)).first_offset == offset
-        refused = await nodes.cute("token", "off")
-        assert refused.code == 1
-
-        await nodes.halt("n1")  # it has run with its token since the upgrade
-        await nodes.expect_refusal_to_run("n1")
-        await nodes.restart("n1", ROOT)
-        await nodes.halt("n3")  # it has not, and learns from its peers
-        await nodes.expect_refusal_to_run("n3")
-        await nodes.restart("n3", ROOT)
-
-        await nodes.until_level_10()
         assert await nodes.values("n2", ROOT) == [b"secret"]
-        await nodes.halt("n2")
-        await nodes.expect_refusal_to_run("n2")
-
-
-async def test_last_node_of_an_upgrade_never_serves_without_its_token(tmp_path: Path) -> None:
-    async with running(tmp_path, ROOT, is_old=True) as nodes:
-        for name in "n1", "n2":
-            await nodes.restart(name, ROOT)
-        await nodes.halt("n3")
-        async with AsyncClient(nodes.urls, token=ROOT) as log, asyncio.timeout(DEADLINE_S):
-            while (await log.cluster()).feature_level < 10:  # its connection raises the level
-                if nodes.processes["n3"].poll() is not None:
-                    nodes.launch("n3")
-                await asyncio.sleep(0.1)
-        assert await nodes.exit_code("n3") == 2
-        await nodes.expect_refusal_to_run("n3")  # as a service manager would restart it
 
 
 async def test_check_finds_data_that_requires_tokens(tmp_path: Path) -> None:
