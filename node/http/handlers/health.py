@@ -7,6 +7,7 @@ from typing import Final, Literal
 import msgspec
 from aiohttp import web
 
+from cute_logger.replication.levels import BASE_LEVEL
 from cute_logger.replication.model.metrics import DamagedPlace
 
 from ...requests.admission import fitness
@@ -66,6 +67,8 @@ async def readyz(request: Request) -> web.Response:
     if reason is not None:
         waits_for = replica.status.waits_for() if replica is not None else {}
         detail = f"this node is not ready: {reason}"
+        if reason == "feature_level" and replica is not None:
+            detail += f"; expected at least {BASE_LEVEL}, got {replica.status.feature_level}"
         if waits_for:
             detail += "; waiting for " + ", ".join(f"{n} ({why})" for n, why in waits_for.items())
         refusal = Problem("not_ready", detail, reason=reason, waits_for=waits_for)

@@ -98,4 +98,6 @@ def why_not_ready(status: Status) -> str | None:
         return "founding" if status.is_bootstrapping else "no_leader"
     if not status.ready:
         return "catching_up"
+    if not status.has_base_level:
+        return "feature_level"  # a leader of the previous release may never raise it
     return "awaiting_voters" if status.awaits_voters else None
