@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from data_folders import busy, level_5, level_6, level_7, level_8, level_9
+from data_folders import busy, level_5, level_6, level_7, level_8, level_9, level_10
 
 from cute_logger.client import AsyncClient
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -92,6 +92,8 @@ async def check_continues(
                 await level_8.check_digest(kept["digest"], node.folder / "d", node.urls[0], build)
             if "evicted" in kept:
                 await level_9.check(client, node.urls[0], kept["evicted"])
+            for number in kept.get("level_10", ()):
+                await level_10.check(client, number)
             found = await client.query("school", [("name", "eve")])  # 0.3.0's index is rebuilt
             assert [each.value for each in found.records] == [level_6.NAN_RECORD]
             await level_6.commit_large(end, kept["producer"])

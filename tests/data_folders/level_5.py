@@ -21,7 +21,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient
+from cute_logger.client.internal import set_tokens_required
 from cute_logger.client.partitions import first_partition
+from cute_logger.replication.levels import TOKEN_MODES
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_5, command_of
 from support.kafka import KafkaEnd, batch, kafka, of
@@ -115,6 +117,8 @@ async def fill(node: ProcessCluster, earlier: tuple[str, ...]) -> None:
     await node.leader()
     async with AsyncClient(node.urls, token=ROOT_TOKEN) as client:
         await act(client)
+        if ((await client.cluster()).feature_level or 0) >= TOKEN_MODES:
+            await set_tokens_required(client, is_required=False)
     node.signal(signal.SIGTERM)
     node.processes["n1"].wait(60)
     node.sites["n1"] = replace(guarded, prefix=earlier)

@@ -4,7 +4,7 @@ their prefix, a job that was assigned with its append, and a group of Kafka's co
 
 The node was killed, and its index files are included. `level-7.json` has its reported contents.
 `release-VERSION.tar.xz` and its JSON file have the same from 0.5.0 on, and from 0.7.0 on also the
-data of `level_8.py`, and from 0.8.0 on that of `level_9.py`.
+data of `level_8.py`, from 0.8.0 on that of `level_9.py`, and from 0.17.0 on that of `level_10.py`.
 
 `make record-release` generates them with the release's code. Never regenerate them: every later
 build must open them.
@@ -26,7 +26,7 @@ from support.releases import (
     versions,
 )
 
-from . import busy, level_5, level_6, level_8, level_9
+from . import busy, level_5, level_6, level_8, level_9, level_10
 
 NAMES: Final = ("level-7", *(f"release-{version}" for version in versions(since="0.5.0")))
 CENTURY_MS: Final = 100 * 365 * 86_400_000
@@ -59,6 +59,7 @@ async def change(client: AsyncClient, url: str, number: int) -> None:
     await client.produce("queue", "job")
     assert (await waiting)[0] == 200
     await level_8.mark_letters(client)
+    await level_10.fill(client, number)
 
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
@@ -105,4 +106,4 @@ async def make(
     finally:
         node.stop()
     kept = {"said": said, "producer": producer, "member": classic, "epoch": member.epoch}
-    return node.data_of("n1"), kept | newer | {"digest": digest}
+    return node.data_of("n1"), kept | newer | {"digest": digest, "level_10": [1, 2]}
