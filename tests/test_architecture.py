@@ -133,14 +133,23 @@ def test_generated_reference_is_current(page: Path) -> None:
 
 
 LEVELS_BEFORE_THE_RISE = {
+    "commands/backup/stream_source.py": {"KEPT_TOMBSTONES"},
+    "replication/api/reads.py": {"KEPT_TOMBSTONES"},
     "replication/engine/health/clocks.py": {"LOG_TIME"},
     "replication/engine/engine.py": {"LOG_TIME", "LIFTED_FENCES"},
-    "replication/engine/recovery/forced_recovery.py": {"FENCING"},
+    "replication/engine/recovery/forced_recovery.py": {
+        "FENCING",
+        "FORMER_VOTERS",
+        "AWAITED_VOTERS",
+    },
+    "replication/engine/recovery/token_guard.py": {"TOKEN_MODES"},
+    "replication/streams/compaction/schedule.py": {"SMALL_COMPACTIONS"},
     "replication/streams/global_order/order.py": {"GLOBAL_ORDER"},
+    "testing/sim/engine/checks/kafka_model.py": {"PREPARED_TRANSACTIONS"},
 }
 """The code outside apply that meets a state below the base level, and the levels that it asks for.
 
-It runs until the leader's rise is applied, or on a stopped folder.
+It runs until the leader's rise is applied, on a stopped folder or a backup, or as a model of apply.
 """
 
 

@@ -7,20 +7,24 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import command_of
 from support.releases import BY_VERSION, NEWEST
 
-PROGRAM = Path(__file__).parents[1] / "builds" / "use.py"
+BUILDS = Path(__file__).parents[1] / "builds"
 
 
-def test_released_client_is_served(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("program", "arguments"), [("use.py", ["orders"]), ("topics.py", [])])
+def test_released_client_is_served(tmp_path: Path, program: str, arguments: list[str]) -> None:
     node = ProcessCluster(tmp_path, 1)
     node.start()
     try:
         asyncio.run(node.leader())
-        command = [*command_of(BY_VERSION[NEWEST]), sys.executable, "-P", str(PROGRAM)]
-        done = subprocess.run([*command, node.urls[0], "orders"], capture_output=True, check=False)
+        python = [*command_of(BY_VERSION[NEWEST]), sys.executable, "-P"]
+        command = [*python, str(BUILDS / program), node.urls[0], *arguments]
+        done = subprocess.run(command, capture_output=True, check=False)
         assert done.returncode == 0, done.stderr.decode()
     finally:
         node.stop()

@@ -1,8 +1,10 @@
-"""This client works with a real node of the newest release."""
+"""This client and `cute` work with a real node of the newest release."""
 
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -12,20 +14,56 @@ import pytest
 from cute_logger import Client, ConditionFailed, NoMatch, Record, TxAppend, TxCommit
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
+from support.command import cute_here
 from support.releases import BY_VERSION, NEWEST
 
 
 @pytest.fixture
-def log(tmp_path: Path) -> Iterator[Client]:
+def url(tmp_path: Path) -> Iterator[str]:
     site = Site("127.0.0.1", tmp_path, command_of(BY_VERSION[NEWEST]))
     cluster = ProcessCluster(tmp_path, 1, sites={"n1": site})
     cluster.start()
     try:
         asyncio.run(cluster.leader())
-        with Client(cluster.urls) as client:
-            yield client
+        yield cluster.urls[0]
     finally:
         cluster.stop()
+
+
+@pytest.fixture
+def log(url: str) -> Iterator[Client]:
+    with Client(url) as client:
+        yield client
+
+
+def test_client_uses_a_topic(url: str) -> None:
+    program = Path(__file__).parents[1] / "builds" / "topics.py"
+    command = [sys.executable, "-P", str(program), url]
+    done = subprocess.run(command, capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr.decode()
+
+
+async def test_commands_use_and_restore_a_topic(url: str, tmp_path: Path) -> None:
+    async def run(line: str) -> list[str]:
+        done = await cute_here(*line.split(), CUTE_SERVER=url)
+        assert done.code == 0, done.stderr
+        return done.stdout.decode().splitlines()
+
+    await run("stream create t --partitions 2")
+    await run("index create t by-key key")
+    await run("stream alter t --partitions 3 --yes")
+    for name in "t@0", "t@2":
+        await run(f"produce {name} --key k --value {name}")
+    assert await run("read t") == ["t@0", "t@2"]
+    assert await run("read t@0") == ["t@0"]
+    assert await run("get t k") == ["t@2"]
+    assert sorted(await run("search t by-key=k")) == ["t@0", "t@2"]
+    await run("group commit g t earliest")
+    await run(f"backup create {tmp_path / 'backups'}")
+    await run(f"backup verify {tmp_path / 'backups'}")
+    await run("stream rm t --yes")
+    await run(f"backup restore-stream {tmp_path / 'backups'} t --as copy")
+    assert await run("read copy@2") == ["t@2"]
 
 
 def test_client_decodes_responses_of_a_released_node(log: Client) -> None:

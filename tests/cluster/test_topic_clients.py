@@ -12,7 +12,7 @@ from cute_logger.common.partitioners import partition_of
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.processes import PATIENT
-from support.releases import BY_VERSION
+from support.releases import BY_VERSION, NEWEST
 from support.waiting import DEADLINE_S, until
 
 WAYS = "produce", "idempotent", "transact", "producer", "first"
@@ -67,7 +67,7 @@ class Programs:
 
 
 async def test_each_record_is_stored_and_read_once_in_its_keys_order(tmp_path: Path) -> None:
-    old = Site("127.0.0.1", tmp_path, command_of(BY_VERSION["0.16.0"]))
+    old = Site("127.0.0.1", tmp_path, command_of(BY_VERSION[NEWEST]))
     cluster = ProcessCluster(tmp_path, 3, PATIENT, sites=dict.fromkeys(["n1", "n2", "n3"], old))
     cluster.start()
     try:
@@ -82,7 +82,7 @@ async def test_each_record_is_stored_and_read_once_in_its_keys_order(tmp_path: P
             writers = [tasks.create_task(programs.write(way)) for way in WAYS]
             tail = tasks.create_task(programs.tail())
             for name in cluster.http:
-                await programs.until_routed(1)
+                await programs.until_routed(3)
                 cluster.kill(name)
                 cluster.sites[name] = Site("127.0.0.1", tmp_path, ())
                 cluster.start(name)

@@ -49,6 +49,11 @@ def test_base_is_the_previous_release() -> None:
     assert (previous.version, previous.level) == (levels.OLDEST_RELEASE, levels.BASE_LEVEL)
 
 
+def test_level_tells_the_previous_release_from_older_ones() -> None:
+    """If two releases share the base level, admission has to compare their versions."""
+    assert RELEASES[-2].level < levels.BASE_LEVEL
+
+
 async def test_absent_member_holds_back_only_the_levels_above_the_base(
     make_cluster: MakeCluster,
 ) -> None:
@@ -129,8 +134,7 @@ async def test_outdated_member_gets_no_entries_until_it_is_upgraded(
     def outdated_hello(self: peers.Peers, peer: str) -> Hello:
         with monkeypatch.context() as patch:
             if self.node_id == "n3":
-                patch.setattr(peers, "NEWEST_LEVEL", levels.BASE_LEVEL)
-                patch.setattr(peers, "build_version", lambda: RELEASES[-2].version)
+                patch.setattr(peers, "NEWEST_LEVEL", levels.BASE_LEVEL - 1)
             return hello(self, peer)
 
     with monkeypatch.context() as patch:
@@ -157,7 +161,7 @@ async def test_outdated_copy_of_a_running_member_does_not_cut_it_off(
     leader = await cluster.leader()
     follower = next(node for node in cluster.running.values() if node is not leader)
     hello = follower._peers.hello(leader._peers.node_id)
-    outdated = replace(hello, level=levels.BASE_LEVEL, version=RELEASES[-2].version)
+    outdated = replace(hello, level=levels.BASE_LEVEL - 1)
     reader, writer = await asyncio.open_connection(*cluster.addresses[hello.target])
     with closing(writer):
         writer.write(b"".join(encode_frame(outdated)))

@@ -17,7 +17,6 @@ from http import HTTPStatus
 from typing import Any, Literal, NamedTuple
 
 from cute_logger.client import AsyncClient, OutcomeUnknown, Refused
-from cute_logger.replication.levels import TOKEN_MODES
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
@@ -70,7 +69,6 @@ async def present_tokens(run: Run) -> None:
         await cluster.leader()
         await _present(run, cluster, tokens)
         await _delete_through_a_crash(cluster, log)
-        await eventually(partial(_expect_level_10, log))
         await _restart_without_root_token(cluster, run.random.choice([*cluster.processes]))
     run.counts.update(f"{each.state} tokens presented" for each in tokens)
 
@@ -97,12 +95,6 @@ async def _delete_through_a_crash(cluster: ProcessCluster, log: AsyncClient) -> 
         expect("audited deletions", sorted(recorded), sorted(gone))
 
     await eventually(compare)  # a deletion with an unknown outcome can land between the two reads
-
-
-async def _expect_level_10(log: AsyncClient) -> None:
-    """Check the level, at which a leader records the need for tokens before any other write."""
-    expect("feature level", (await log.cluster()).feature_level >= TOKEN_MODES, True)
-    await log.create_stream("after-the-rise")
 
 
 async def _restart_without_root_token(cluster: ProcessCluster, node: str) -> None:

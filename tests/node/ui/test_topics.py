@@ -23,7 +23,7 @@ from support.dead_letters import fail_jobs
 from support.extent import extent
 from support.kafka import join_alone
 from support.processes import PATIENT
-from support.releases import BY_VERSION
+from support.releases import BY_VERSION, NEWEST
 
 pytestmark = ONE_LOOP
 
@@ -190,7 +190,7 @@ async def test_routed_append_is_not_retried_once_the_node_may_have_forgotten_it(
 async def test_topic_is_whole_during_the_upgrade(tmp_path: Path, visit) -> None:
     cluster = ProcessCluster(tmp_path, 3, PATIENT)
     for name in "n2", "n3":
-        cluster.sites[name] = replace(cluster.sites[name], prefix=command_of(BY_VERSION["0.16.0"]))
+        cluster.sites[name] = replace(cluster.sites[name], prefix=command_of(BY_VERSION[NEWEST]))
     try:
         cluster.start()
         await cluster.leader()
@@ -200,30 +200,17 @@ async def test_topic_is_whole_during_the_upgrade(tmp_path: Path, visit) -> None:
             await fill(log, "orders")
             await log.commit_offset("billing", "orders@0", 0)
         page = f"{cluster.url('n1')}/#/streams/orders"
-        tab = await visit(f"{page}?show=indexes")
-        await tab.get_by_text("this tab covers one partition at a time").wait_for()
-        await tab.get_by_role("button", name="Append a record").click()
-        dialog = tab.get_by_role("dialog")
-        await dialog.get_by_role("textbox", name="Key").fill("k")
-        await dialog.locator("textarea").fill("new")
-        assert await dialog.get_by_role("button", name="Append").is_disabled()
-        await dialog.get_by_role("combobox").select_option("orders@0")
-        await dialog.get_by_text("will get this record: billing.").wait_for()
-        await dialog.get_by_role("button", name="Append").click()
-        await tab.get_by_text("Appended to orders@0 at offset 1.").wait_for()
-        for is_away in False, True:
-            if is_away:
-                cluster.kill("n1")
-            for address, values in {
-                "?by=key&q=k": ["new", "p2", "p1", "p0"],
-                "@0": ["new", "p0"],
-                "?by=time&q=-1h": ["p0", "p1", "p2", "new"],
-                "?by=query&contains=p&order=asc": ["p0", "p1", "p2"],
-            }.items():
-                await tab.goto(page + address)
-                await shows(tab, VALUES, values)
-            await tab.goto(f"{page}?show=groups")
-            await tab.get_by_role("row", name="billing orders@0").wait_for()
+        tab = await visit(f"{page}?show=groups")
+        await tab.get_by_role("row", name="billing orders@0").wait_for()
+        cluster.kill("n1")  # the page goes on with the release's nodes
+        for address, values in {
+            "?by=key&q=k": ["p2", "p1", "p0"],
+            "@0": ["p0"],
+            "?by=time&q=-1h": ["p0", "p1", "p2"],
+            "?by=query&contains=p&order=asc": ["p0", "p1", "p2"],
+        }.items():
+            await tab.goto(page + address)
+            await shows(tab, VALUES, values)
     finally:
         cluster.kill(*cluster.processes)
 

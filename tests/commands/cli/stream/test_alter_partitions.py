@@ -13,7 +13,6 @@ from confluent_kafka import Consumer
 
 from cute_logger.client import AsyncClient, Client
 from cute_logger.commands.cli.shared import changes
-from cute_logger.replication import levels
 from support.terminal import seen
 from support.waiting import until
 
@@ -71,14 +70,11 @@ async def test_preview_names_only_what_applies(
     assert re.findall(r"warning: orders: (\w+ \w+)", text) == ["adding partitions", *expected]
 
 
-async def test_preview_warns_of_an_unfinished_upgrade(client, shell, monkeypatch) -> None:
+async def test_preview_misses_no_index_that_all_partitions_have(client, shell) -> None:
     await client.create_stream("orders")
     await client.create_index("orders", "by-key", "key")
-    assert (await effects(shell, 2))["missing_indexes"] == []
-    monkeypatch.setattr(levels, "ADDED_PARTITIONS", levels.NEWEST_LEVEL + 1)
-    text = (await shell("stream alter orders --partitions 2 --dry-run")).stderr
-    assert "upgrade is not finished" in text
-    assert "lack the index by-key" in text
+    found = await effects(shell, 2)
+    assert (found["missing_indexes"], found["is_upgrading"]) == ([], False)
 
 
 @pytest.mark.parametrize("option", ["--yes", "--dry-run"])
