@@ -12,6 +12,8 @@ from support.suites import (
     CORE_FOLDER,
     MARKERS,
     PARTS,
+    REAL_FOLDERS,
+    SIMULATED_PATHS,
     SLOW_FOLDERS,
     TESTS,
     collecting_suites,
@@ -22,7 +24,7 @@ from support.suites import (
 
 def test_listed_paths_exist() -> None:
     """After a rename, a slow folder would join `make test` unnoticed."""
-    listed = chain(SLOW_FOLDERS, [CORE_FOLDER], *PARTS.values())
+    listed = chain(SLOW_FOLDERS, [CORE_FOLDER], SIMULATED_PATHS, REAL_FOLDERS, *PARTS.values())
     assert [name for name in listed if not (TESTS / name).exists()] == []
 
 

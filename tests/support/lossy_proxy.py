@@ -5,7 +5,7 @@ from __future__ import annotations
 from asyncio import StreamReader
 from collections.abc import Awaitable, Callable
 
-from .tcp_proxy import Address, Chunks, TcpProxy, read_chunks, read_request_lines
+from .tcp_proxy import Address, Chunks, TcpProxy, read_chunks
 
 
 class LossyProxy(TcpProxy):
@@ -32,7 +32,7 @@ class LossyProxy(TcpProxy):
 
         async def requests() -> Chunks:
             nonlocal loses_response
-            async for data in read_request_lines(client):
+            async for data in read_chunks(client):
                 if self.lose and data.startswith(self._target):
                     self.lose -= 1
                     loses_response = True

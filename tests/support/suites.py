@@ -41,8 +41,15 @@ SLOW_FOLDERS: Final = (
 """Folders whose default is `slow`."""
 CORE_FOLDER: Final = "replication/raft/"
 """The folder whose default is `quick_core`. That of all remaining folders is `quick`."""
-SIMULATED_FOLDERS: Final = ("client/", "commands/", "node/", "replication/")
-"""Folders whose tests run on the simulated operating system, unless they are marked `real`."""
+SIMULATED_PATHS: Final = (
+    "client/",
+    "commands/",
+    "node/",
+    "replication/",
+    "examples/test_starts.py",
+    "simulation_samples.py",
+)
+"""Paths whose tests run on the simulated operating system, unless they are marked `real`."""
 REAL_FOLDERS: Final = ("client/eventsourcing/", "node/ui/")
 """The exceptions among their subfolders, whose fixtures start processes."""
 FIRST: Final = ("test_released_examples.py", *SLOW_FOLDERS, "test_", "testing/")
@@ -111,7 +118,7 @@ def has_tests_in_suite(path: Path, suite: str) -> bool:
 def is_real_by_default(file: Path) -> bool:
     """Return whether a file's tests run on the real operating system even without a marker."""
     name = _name(file)
-    return not name.startswith(SIMULATED_FOLDERS) or name.startswith(REAL_FOLDERS)
+    return not name.startswith(SIMULATED_PATHS) or name.startswith(REAL_FOLDERS)
 
 
 def rank_of(file: Path) -> int:

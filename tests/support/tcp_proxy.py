@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from asyncio import StreamReader, StreamWriter
 from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
@@ -12,13 +11,12 @@ from typing import Final, Self, TypeAlias
 from cute_logger.common.tls import handshakes
 
 from .ports import free_ports
+from .simulation import IS_SIMULATED
 
 Address: TypeAlias = tuple[str, int]
 Chunks: TypeAlias = AsyncIterator[bytes]
 
 CHUNK_BYTES: Final = 1 << 20
-REST_OF_LINE_S: Final = 0.1
-_PART_OF_LINE: Final = re.compile(rb"[A-Z]{1,7}( (/[^\r\n]*)?)?")
 
 
 class TcpProxy:
@@ -47,6 +45,10 @@ class TcpProxy:
         await self.stop()
 
     async def start(self) -> None:
+        if IS_SIMULATED:  # hooks recognize a request by the beginning of a chunk
+            from .simulation.system import deliver_writes_whole
+
+            deliver_writes_whole()
         self.port = await self._listen(self.port)
 
     async def stop(self) -> None:
@@ -154,16 +156,6 @@ class SilentAddress(TcpProxy):
 
 async def read_chunks(reader: StreamReader) -> Chunks:
     while data := await reader.read(CHUNK_BYTES):
-        yield data
-
-
-async def read_request_lines(reader: StreamReader) -> Chunks:
-    """Like `read_chunks`, but a chunk that begins an HTTP request has its whole first line."""
-    async for data in read_chunks(reader):
-        with suppress(TimeoutError):  # it was the end of a body or of a frame
-            async with asyncio.timeout(REST_OF_LINE_S):
-                while _PART_OF_LINE.fullmatch(data) and (rest := await reader.read(CHUNK_BYTES)):
-                    data += rest
         yield data
 
 

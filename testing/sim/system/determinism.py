@@ -106,6 +106,11 @@ class Numbered:
         return _number_of(self)
 
 
+def new_hash(thing: object) -> int:
+    """Return the hash of an object that has none yet."""
+    return kernel.number()
+
+
 def _number_of(thing: object) -> int:
     key = _address(thing)
     if key not in _numbers:
@@ -113,7 +118,7 @@ def _number_of(thing: object) -> int:
             reference: object = weakref.ref(thing, lambda _: _numbers.pop(key))
         except TypeError:
             reference = thing  # it must live on, or another object would get its address
-        _numbers[key] = kernel.number(), reference
+        _numbers[key] = new_hash(thing), reference
     return _numbers[key][0]
 
 

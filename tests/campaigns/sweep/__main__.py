@@ -17,6 +17,7 @@ from campaigns.sweep.trials import Trials
 PYTEST_OPTIONS = (
     "--quiet",
     "--quiet",
+    "--real",  # the mutants exist only in this interpreter and its forks
     "--capture=no",
     "--tb=native",
     "--assert=plain",
@@ -27,6 +28,7 @@ PYTEST_OPTIONS = (
     "-pcute_logger.testing.plugin",
     "-ppytest_asyncio.plugin",
     "-ppytest_timeout",
+    "-psupport.simulation.plugin",
 )
 
 

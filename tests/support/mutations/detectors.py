@@ -101,7 +101,8 @@ def main() -> int:
     # What a failed test leaves open must not fail the next, which would count as a detection.
     isolation = ["-p", "no:unraisableexception", "-p", "no:threadexception"]
     quiet = ["-q", "--assert=plain", "--tb=native", "--no-summary", "-p", "no:cacheprovider"]
-    code = pytest.main([*files, *isolation, *quiet], plugins=[check])
+    # The bugs are patched into this interpreter, so the tests must run here.
+    code = pytest.main([*files, "--real", *isolation, *quiet], plugins=[check])
     summary = f"{len(bugs)} bugs, {len(check.problems)} problems; failures with a bug are expected"
     sys.stdout.write("\n".join([*check.problems, summary, ""]))
     return code

@@ -5,29 +5,28 @@ import gc
 import io
 import itertools
 import signal
+import sys
 import traceback
-from collections.abc import Callable, Generator
+import warnings
+from collections.abc import Callable
 from types import FrameType
 from typing import Final
 from zlib import crc32
 
 import pytest
 
-from cute_logger.testing.sim.system import determinism, tcp
 from cute_logger.testing.sim.system.kernel import Fiber, NotSimulated, Process, kernel
 
 from ..ports import restart_ports
 from ..seeds import SEED
 from .messages import Result
-from .system import handle_signal, set_timer
+from .system import add_test_machine, handle_signal, reset_system, set_timer
 
 VIRTUAL_S_MAX: Final = 1200.0
 """Virtual time after which a test counts as hanging."""
 REAL_S_MAX: Final = 500.0
 """Real time after which a test counts as spinning or blocked. Twice fits in pytest's `timeout`."""
 FRAMES_SHOWN: Final = 12
-FIRST_NUMBER: Final = 1 << 20
-"""The kernel's first serial number in each test, above those that imports have taken."""
 
 _thread_ids: Final = itertools.count(1)
 _reports: Final[list[pytest.TestReport]] = []
@@ -38,7 +37,9 @@ def run(test: pytest.Item, schedule: int, finish: Callable[[Result], None]) -> N
 
     That function must exit the interpreter if the result `is_last`.
     """
-    _reset_system(crc32(f"{SEED} {schedule} {test.nodeid}".encode()))
+    reset_system(crc32(f"{SEED} {schedule} {test.nodeid}".encode()))
+    restart_ports()
+    _reports.clear()
     process = SimulatedRun(test, finish)
     kernel.on_refusal = process.on_refusal
     handle_signal(signal.SIGALRM, process.on_real_timeout)
@@ -54,26 +55,11 @@ def run(test: pytest.Item, schedule: int, finish: Callable[[Result], None]) -> N
     finish(result)
 
 
-def _reset_system(seed: int) -> None:
-    """Give the system the same state for each test. The previous one has left nothing running."""
-    scheduler = kernel.scheduler
-    scheduler.clear()
-    scheduler.now = 0.0
-    scheduler.steps = 0
-    scheduler.is_over = False
-    kernel.processes[:] = [kernel.outside]
-    kernel._number = FIRST_NUMBER
-    tcp.last_listener.clear()
-    determinism.reseed(seed)
-    restart_ports()
-    _reports.clear()
-
-
 class SimulatedRun(Process):
     """The process of a test."""
 
     def __init__(self, test: pytest.Item, finish: Callable[[Result], None]) -> None:
-        super().__init__(tcp.add_machine("test", tcp.LOCALHOST))
+        super().__init__(add_test_machine())
         self.result: Result
         self._test = test
         self._finish = finish
@@ -89,6 +75,8 @@ class SimulatedRun(Process):
         except BaseException:
             self._abort(traceback.format_exc())
         self.result = _result()
+        if self.result.outcome == "passed" and (errors := _collect_garbage()):
+            self._abort(f"the test has left garbage whose finalizers fail: {'; '.join(errors)}")
         kernel.scheduler.is_over = True
 
     def on_exit(self, status: int) -> None:
@@ -121,15 +109,6 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     _reports.append(report)
 
 
-@pytest.hookimpl(wrapper=True, trylast=True)
-def pytest_runtest_teardown() -> Generator[None, object, object]:
-    """Collect the garbage, so that the warning of an unclosed resource fails its own test."""
-    try:
-        return (yield)
-    finally:
-        gc.collect()
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_timeout_set_timer() -> bool:
     """Keep pytest-timeout from setting an alarm."""
@@ -139,6 +118,16 @@ def pytest_timeout_set_timer() -> bool:
 @pytest.hookimpl(tryfirst=True)
 def pytest_timeout_cancel_timer() -> bool:
     return True
+
+
+def _collect_garbage() -> list[str]:
+    """Return the errors and warnings of finalizers, which would otherwise fail a later test."""
+    errors = []
+    hook, sys.unraisablehook = sys.unraisablehook, lambda error: errors.append(repr(error.exc_value))
+    with warnings.catch_warnings(action="error"):
+        gc.collect()
+    sys.unraisablehook = hook
+    return errors
 
 
 def _result() -> Result:

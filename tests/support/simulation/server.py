@@ -30,14 +30,14 @@ def main() -> NoReturn:
     # These import the functions that the simulated system replaces.
     import pytest
 
-    from ..suites import SIMULATED_FOLDERS, TESTS
+    from ..suites import SIMULATED_PATHS, TESTS
     from .session import Session
 
     session = Session(Path(folder), requests, responses)
     options += ["--disable-plugin-autoload", *(f"-p{name}" for name in PLUGINS)]
     options += ["-pno:cacheprovider", f"--basetemp={session.test_folder}"]
-    folders = [str(TESTS / name) for name in SIMULATED_FOLDERS]  # pytest imports their conftest.py
-    status = pytest.main([*options, *folders], plugins=[session])
+    paths = [str(TESTS / name) for name in SIMULATED_PATHS]  # pytest imports their conftest.py
+    status = pytest.main([*options, *paths], plugins=[session])
     sys.stdout.flush()
     exit_process(status)
 

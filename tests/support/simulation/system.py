@@ -4,16 +4,28 @@ import logging
 import os
 import signal
 import sys
+import time
+import tracemalloc
+from collections import Counter
+from collections.abc import Callable
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final, NoReturn
 
-from cute_logger.testing.sim.system import determinism
+from cute_logger.testing.sim.system import determinism, tcp
 from cute_logger.testing.sim.system.install import REFUSED_LIBRARIES, install
-from cute_logger.testing.sim.system.kernel import kernel
+from cute_logger.testing.sim.system.kernel import Machine, kernel
+from cute_logger.testing.sim.system.tcp import SPLIT_SHARE
 
 SYNC_S: Final = 0.001
 """Mean virtual duration of an fsync."""
+WALL_SHIFT_S: Final = -30 * 86_400
+"""Puts the simulated date into the past, so that it stays on one side of real files' times."""
+FIRST_NUMBER: Final = 1 << 20
+"""The kernel's first serial number in each test, above those that imports have taken."""
+
+_hashed: Final[Counter[str]] = Counter()
+"""The number of objects that the running test has hashed, by the name of their class."""
 
 # The real functions.
 exit_process: Final = os._exit
@@ -28,16 +40,64 @@ def install_system() -> None:
     sys.stdin, sys.stdout, sys.stderr = streams  # pytest captures them
     logging.root.setLevel(logging.WARNING)
     determinism.reseed(0)
+    vars(determinism).update(new_hash=_new_hash)
     vars(os).update(fsync=_sync, fdatasync=_sync)
     _hide_real_resources()
+    _refuse_what_stays_real()
     _refuse_librdkafka_at_first_use()
 
 
+def reset_system(seed: int) -> None:
+    """Give the system the same state for each test. The previous one has left nothing running."""
+    scheduler = kernel.scheduler
+    scheduler.clear()
+    scheduler.now = 0.0
+    scheduler.steps = 0
+    scheduler.is_over = False
+    kernel.processes[:] = [kernel.outside]
+    kernel._number = FIRST_NUMBER
+    tcp.last_listener.clear()
+    vars(tcp).update(SPLIT_SHARE=SPLIT_SHARE)
+    _hashed.clear()
+    determinism.reseed(seed)
+
+
+def add_test_machine() -> Machine:
+    machine = tcp.add_machine("test", tcp.LOCALHOST)
+    machine.wall_shift_s = WALL_SHIFT_S
+    return machine
+
+
+def deliver_writes_whole() -> None:
+    """Split no write in the rest of this test."""
+    vars(tcp).update(SPLIT_SHARE=0.0)
+
+
+def _new_hash(thing: object) -> int:
+    """Count each class by itself: lasting objects get their hash in whichever test runs first."""
+    name = type(thing).__qualname__
+    _hashed[name] += 1
+    return hash(name) % FIRST_NUMBER + _hashed[name]
+
+
 def _sync(file: Any) -> None:
-    """Let other threads run, as during an fsync. No test loses power, so nothing is flushed."""
-    os.fstat(file if isinstance(file, int) else file.fileno())  # fails if it is closed
+    """Give the file the simulated time, and let other threads run. No test loses power."""
+    now_ns = time.time_ns()
+    os.utime(file if isinstance(file, int) else file.fileno(), ns=(now_ns, now_ns))
     if kernel.process is not kernel.outside:
         kernel.sleep(kernel.delay_s(SYNC_S))
+
+
+def _refusal(what: str) -> Callable[..., NoReturn]:
+    return lambda *_, **__: kernel.refuse(what)
+
+
+def _refuse_what_stays_real() -> None:
+    """Refuse the tests that the simulation could run, but in which it would prove nothing."""
+    vars(tracemalloc).update(start=_refusal("memory is not simulated"))
+    vars(signal).update(raise_signal=_refusal("signals are not simulated"))
+    vars(os).update(kill=_refusal("signals are not simulated"))
+    vars(time).update(process_time=_refusal("CPU time is not simulated"))
 
 
 def _hide_real_resources() -> None:
@@ -49,10 +109,7 @@ def _hide_real_resources() -> None:
 
 def _refuse_librdkafka_at_first_use() -> None:
     """Let a file import `confluent_kafka`, so that its other tests can be simulated."""
-
-    def refuse(*_: object, **__: object) -> NoReturn:
-        kernel.refuse("confluent_kafka opens real sockets")
-
+    refuse = _refusal("confluent_kafka opens real sockets")
     del REFUSED_LIBRARIES["confluent_kafka"]
     if find_spec("confluent_kafka") is not None:
         vars(import_module("confluent_kafka")).update(Producer=refuse, Consumer=refuse)

@@ -1,1 +1,0 @@
-"""Changed tests under stalls and with lagging followers: `make stress`."""
