@@ -20,6 +20,7 @@ from .setting_values import (
     Number,
     duration,
     parse_cluster,
+    parse_feature_level,
     parse_flag,
     parse_memory_limit,
     parse_node_id,
@@ -136,6 +137,14 @@ class NodeConfig:
         "How long an empty node whose `cluster` lists only itself listens for an existing cluster"
         " before it bootstraps a new one.",
         ChangeAction.RESTART,
+    )
+    feature_level_max: int | None = _setting(
+        None,
+        parse_feature_level,
+        "Highest feature level to which this node lets the cluster rise. At the previous release's"
+        " level, it keeps an upgrade reversible; one member suffices. It never lowers the level.",
+        ChangeAction.RESTART,
+        metavar="N",
     )
     raft: Address = _setting(  # noqa: RUF009  # it returns a `field`
         MISSING,

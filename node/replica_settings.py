@@ -27,6 +27,7 @@ def replica_config(
         root_keys=RootKeys() if root_keys is None else root_keys,
         timing=Timing(**_values_for(Timing, config)),
         limits=Limits(**_values_for(Limits, config)),
+        feature_level_max=config.feature_level_max,
     )
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from ..common.platforms import has_drive
 from ..common.units import duration_text, parse_count, parse_duration_ms, parse_size, size_text
+from ..replication import levels
 from .addresses import Address, parse_address
 
 
@@ -175,3 +176,20 @@ def parse_memory_limit(value: object) -> int | None:
         return size(1 << 20, 1 << 50)(value)
     except ValueError as error:
         raise ValueError(f"expected auto, off or a size: {error}") from None
+
+
+def parse_feature_level(value: object) -> int:
+    """Return a level at which this build can keep a cluster: from the base level to the newest."""
+    if not re.fullmatch(r"[0-9]{1,9}", str(value).strip()):
+        raise ValueError(f"expected a feature level, such as {levels.BASE_LEVEL}, got {value!r}")
+    level = int(str(value))
+    if level < levels.BASE_LEVEL:
+        raise ValueError(
+            f"expected at least {levels.BASE_LEVEL}, got {level}: if the setting remains from an"
+            " earlier upgrade, first complete that upgrade by removing it from all nodes"
+        )
+    if level > levels.NEWEST_LEVEL:
+        raise ValueError(
+            f"expected at most {levels.NEWEST_LEVEL}, the newest level of this release, got {level}"
+        )
+    return level

@@ -107,6 +107,7 @@ class Replica:
             config.certificates,
             config.rack,
             config.root_keys,
+            config.held_level,
         )
         self.resolver = self._peers.resolver
         self.handshake_outcomes = self._peers.handshake_outcomes

@@ -49,4 +49,5 @@ def assemble(
         limits=config.limits,
         measures=measures,
         root_keys=config.root_keys,
+        held_level=config.held_level,
     )

@@ -83,6 +83,16 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """The sender's log at its start; None from the previous release."""
     root_proofs: tuple[bytes, ...] = ()
     """Proof of each of the sender's root tokens (`RootKeys`); from `levels.TOKEN_MODES` on."""
+    held_level: Number | None = None
+    """The level above which the sender asks the leader not to raise the cluster; None for none.
+
+    Admission depends only on `level`, so a node that asks too late is still admitted.
+    """
+
+    @property
+    def allowed_level(self) -> int:
+        """The highest feature level to which the sender lets the cluster rise."""
+        return self.level if self.held_level is None else min(self.level, self.held_level)
 
     @property
     def is_empty(self) -> bool:

@@ -87,6 +87,7 @@ _SECTIONS: Final = {
         "--catchup-bytes-per-s",
         "--log-catchup-bytes-per-s",
         "--clock-offset-max",
+        "--feature-level-max",
     ),
     "Storage": (
         "--disk-reserve",
