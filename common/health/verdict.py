@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from . import availability, catch_up, load, maintenance, resources, rollbacks
+from . import availability, catch_up, held_level, load, maintenance, resources, rollbacks
 from .model import Finding
 from .status import ClusterInfo
 
@@ -32,6 +32,7 @@ CODES: Final = (
     *("versions_differ", "settings_differ", "drained", "work_stalled"),
     catch_up.CODE,
     "names_no_leader",
+    *(held_level.NOT_HELD, held_level.HELD),
     *("bootstraps_alone", "address_differs"),
     "cpu_throttled",
     *load.CODES,
@@ -88,6 +89,7 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
         *resources.notes(status, views),
         *load.notes(status, views),
         *maintenance.notes(status, views, now_ms),
+        *held_level.notes(status),
     ]
     is_down = any(each.is_down for each in findings)
     may_fail = 0 if is_down else max(0, spare)

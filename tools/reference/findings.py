@@ -227,6 +227,12 @@ KINDS: Final = {
         "no-leader",
         "Doctor finds a member that is connected to the leader, but names none for two seconds.",
     ),
+    "level_not_held": Kind(
+        "note", "upgrade", "The feature level is already above a member's `feature_level_max`."
+    ),
+    "level_held": Kind(
+        "note", "upgrade", "A member's `feature_level_max` keeps the feature level from rising."
+    ),
     "bootstraps_alone": Kind(
         "note",
         "settings",

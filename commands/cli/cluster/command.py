@@ -16,7 +16,7 @@ from ....client.api.base import Calls
 from ....client.api.cluster import ClusterCalls, ProbeCalls
 from ....client.errors import ClusterUnreachable, CuteError, NoLeader, OutcomeUnknown, Unavailable
 from ....client.models.cluster import ClusterInfo, NodeInfo
-from ....common.health import catch_up
+from ....common.health import catch_up, held_level
 from ....common.health.availability import bootstrap_notes
 from ....common.health.status import MEMORY_LIMIT, is_awaiting_voters, member_of
 from ...health.diagnosis import other_cluster_findings
@@ -379,7 +379,7 @@ def _print_status(info: ClusterInfo, warnings: list[str]) -> None:
                 human_readable(Size(each.behind_bytes or 0)),
             )
             print(f"{each.id} is {age} and {size} behind")
-    for note in catch_up.notes(info):
+    for note in (*catch_up.notes(info), *held_level.notes(info)):
         click.echo(note.reason, err=not sys.stdout.isatty())
 
 
