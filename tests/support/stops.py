@@ -158,7 +158,12 @@ class Rehearsal:
 
     def _status_of(self, node: SimNode) -> ClusterInfo:
         hello = SimpleNamespace(
-            version=build_version(), level=NEWEST_LEVEL, http_url=None, raft=None, rack=None
+            version=build_version(),
+            level=NEWEST_LEVEL,
+            held_level=None,
+            http_url=None,
+            raft=None,
+            rack=None,
         )
         peers: Any = SimpleNamespace(
             hellos=dict.fromkeys(self._world.nodes, hello),
