@@ -22,6 +22,8 @@ from cute_logger.node.config_sources import non_default_settings
 from cute_logger.node.requests.admission.access import root_tokens
 from cute_logger.node.requests.admission.certificates import load_certificates
 from cute_logger.replication.engine.recovery.token_guard import RootTokenMissing, needs_root_token
+from cute_logger.replication.levels import FIRST_LEVEL
+from cute_logger.replication.streams.inspection.survey import last_state
 from cute_logger.storage.errors import FolderLocked, StorageError
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import LOCK_NAME
@@ -49,6 +51,7 @@ def run_checks(config: NodeConfig) -> Iterator[tuple[int, str]]:
         _check_addresses,
         _check_certificates,
         _check_root_token,
+        _check_feature_level,
         _check_peers,
         _check_clock,
         _clocks_of_peers,
@@ -135,6 +138,27 @@ def _requires_tokens(data: str) -> bool:
             return needs_root_token(folder)
     except StorageError, OSError:
         return False  # the folder is new or in use, or damaged and so fetched again
+
+
+def _check_feature_level(config: NodeConfig) -> Iterator[tuple[int, str]]:
+    level_max = config.feature_level_max
+    if level_max is None:
+        return
+    level = _stored_level(config.data)
+    if level > level_max:
+        reason = f"{level_max} has no effect, because the folder is already at level {level}"
+        yield ATTENTION, f"feature_level_max: {reason}: you cannot roll back"
+    else:
+        yield OK, f"feature_level_max: {level_max}, unless the cluster's level is already higher"
+
+
+def _stored_level(data: str) -> int:
+    """Return the feature level at the end of the folder's log; the first level if it is unknown."""
+    try:
+        with StoppedFolder.open(data) as folder:
+            return last_state(folder, []).feature_level
+    except StorageError, OSError:
+        return FIRST_LEVEL
 
 
 def _check_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
