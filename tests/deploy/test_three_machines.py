@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
+from cute_logger.replication.levels import BASE_LEVEL
 from cute_logger.testing.cluster import CUTE
 from support import netns
 from support.extent import IS_WHOLE, extent
@@ -99,6 +100,11 @@ def is_up(machine: Machine) -> bool:
     return machine.run("systemctl", "is-active", "basic.target") == "active"
 
 
+def held_levels(shell: Shell, access: str) -> list[int | None]:
+    status = json.loads(shell(access, "cute cluster status --json --server https://10.77.0.1:8101"))
+    return [node["held_level"] for node in status["nodes"]]
+
+
 def check_certificates(
     shell: Shell, certificates: str, nodes: str, access: str, add: str, upgrade: str
 ) -> None:
@@ -134,7 +140,8 @@ def check_certificates(
 
 async def test_deployment_guide_builds_a_cluster_with_backups_and_alerts(lab: Any) -> None:
     machines, shell = lab
-    certificates, nodes, access, check, add, upgrade, backups, drill, alerts = blocks()
+    certificates, nodes, access, check, add, upgrade, *later = blocks()
+    hold, complete, backups, drill, alerts = later
     assert "fine: " in shell(certificates, nodes, access, check)
     shell(access, "cute stream create orders", "echo one | cute produce orders")
     check_certificates(shell, certificates, nodes, access, add, upgrade)
@@ -153,8 +160,11 @@ async def test_deployment_guide_builds_a_cluster_with_backups_and_alerts(lab: An
     if IS_WHOLE:
         started = ("systemctl", "show", "--property", "InvocationID", "cute")
         before = machines["10.77.0.1"].run(*started)
-        shell(access, upgrade)
+        shell(access, hold, upgrade)
         assert machines["10.77.0.1"].run(*started) != before
+        assert held_levels(shell, access) == [BASE_LEVEL, None, None]
+        shell(access, complete)
+        assert held_levels(shell, access) == [None, None, None]
 
     machines["10.77.0.1"].remove()
     shell(access, "echo two | cute produce orders")
