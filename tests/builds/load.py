@@ -3,8 +3,9 @@
     load.py NAME
 
 It appends the numbers from 0 on to the stream NAME, and prints each once it has read it back. A
-consumer copies them to NAME-copied, and a worker to NAME-worked, each in a transaction. When its
-input closes, it finishes both and exits. Any failed call ends it with an error.
+consumer copies them to NAME-copied, and a worker to NAME-worked, each in a transaction. The
+numbers also go by key to the topic NAME-topic, from which a group copies them to NAME-merged. When
+its input closes, it finishes all three and exits. Any failed call ends it with an error.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ import traceback
 from cute_logger import Client, TxAppend
 
 NAME = sys.argv[1]
+TOPIC = f"{NAME}-topic"
 LAST = b"end"
+appended: set[bytes] = set()
+"""The values that were sent to the topic, or are about to be."""
 
 
 def copy(log: Client) -> None:
@@ -26,6 +30,16 @@ def copy(log: Client) -> None:
         for record in records:
             records.transact([TxAppend(f"{NAME}-copied", record.value)])
             if record.value == LAST:
+                return
+
+
+def merge(log: Client) -> None:
+    merged = set()
+    with log.consume(TOPIC, group=f"{NAME}-merger") as records:
+        for record in records:
+            records.transact([TxAppend(f"{NAME}-merged", record.value)])
+            merged.add(record.value)
+            if LAST in merged and merged == appended:
                 return
 
 
@@ -41,15 +55,22 @@ def work(log: Client) -> None:
                 return
 
 
+def append_to_topic(log: Client, value: bytes) -> None:
+    appended.add(value)
+    log.produce(TOPIC, value, key=value)
+
+
 def append(log: Client) -> None:
     number = 0
     while not select.select([sys.stdin], [], [], 0.02)[0]:
         receipt = log.produce(NAME, b"%d" % number)
         (record,) = log.read(NAME, receipt.first_offset, limit=1, consistency="linearizable")
         assert (record.offset, record.value) == (number, b"%d" % number)
+        append_to_topic(log, b"%d" % number)
         os.write(1, b"%d\n" % number)
         number += 1
     log.produce(NAME, LAST)
+    append_to_topic(log, LAST)
 
 
 def fail(arguments: threading.ExceptHookArgs) -> None:
@@ -59,9 +80,10 @@ def fail(arguments: threading.ExceptHookArgs) -> None:
 
 threading.excepthook = fail
 with Client(timeout=120) as client:
-    for stream in (NAME, f"{NAME}-copied", f"{NAME}-worked"):
+    for stream in (NAME, f"{NAME}-copied", f"{NAME}-worked", f"{NAME}-merged"):
         client.create_stream(stream)
-    threads = [threading.Thread(target=job, args=[client]) for job in (copy, work, append)]
+    client.create_stream(TOPIC, partitions=3)
+    threads = [threading.Thread(target=job, args=[client]) for job in (copy, merge, work, append)]
     for thread in threads:
         thread.start()
     for thread in threads:
