@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from campaigns.deployment.life import shorten_certificates
+from cute_logger.replication.levels import BASE_LEVEL
 from support.api_server import PROGRAMS, api_server
 from support.machines import ROOT
 from support.manifests import pod_of
@@ -304,6 +305,19 @@ def test_manual_jobs_get_the_general_values_and_no_deadline(clone: Clone) -> Non
         if function != "data_job new":
             assert variable in pod_of(job)["containers"][0]["env"]
             assert "/own" in volumes_of(pod_of(job))
+
+
+def test_a_held_level_lasts_until_a_rollback_or_its_removal(clone: Clone) -> None:
+    def is_held_after(command: str) -> bool:
+        return "CUTE_FEATURE_LEVEL_MAX" in clone.run(f"{command}; kubectl get statefulset -o json")
+
+    hold = f"{UPGRADE} --set settings.feature_level_max={BASE_LEVEL}"
+    assert not is_held_after(HELM_INSTALL)
+    assert is_held_after(hold)
+    assert not is_held_after("helm rollback cute 1 --no-hooks")
+    assert is_held_after(f"{hold}; {UPGRADE} --set archive.enabled=true")
+    assert not is_held_after(f"{UPGRADE} --set settings.feature_level_max=null")
+    assert not is_held_after(UPGRADE)
 
 
 def test_values_are_not_reused_after_an_upgrade_that_was_applied_and_failed(clone: Clone) -> None:
