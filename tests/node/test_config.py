@@ -13,6 +13,7 @@ from cute_logger.node.config_sources import load_config, non_default_settings
 from cute_logger.node.replica_settings import replica_config
 from cute_logger.node.stream_settings import complete_stream_config
 from cute_logger.replication.config import Limits, Timing
+from cute_logger.replication.levels import BASE_LEVEL, NEWEST_LEVEL
 
 FLAGS = {"id": "n1", "data": "/tmp/n1", "cluster": "n1=127.0.0.1:9101"}
 
@@ -40,6 +41,33 @@ def test_the_replica_gets_its_settings_and_has_the_same_defaults() -> None:
 
     changed = replica_config(load(append_period="50ms", disk_reserve="1GiB"))
     assert (changed.timing.append_period_s, changed.limits.disk_reserve_bytes) == (0.05, 1 << 30)
+
+
+def test_feature_level_max_reaches_the_replica_from_each_source(tmp_path: Path) -> None:
+    assert replica_config(load()).held_level is None
+    assert replica_config(load(feature_level_max=NEWEST_LEVEL)).held_level is None
+    for config in (
+        load(feature_level_max=str(BASE_LEVEL)),
+        load({"CUTE_FEATURE_LEVEL_MAX": str(BASE_LEVEL)}),
+        load(config=file(tmp_path, f"feature_level_max = {BASE_LEVEL}")),
+    ):
+        assert replica_config(config).held_level == BASE_LEVEL
+
+
+@pytest.mark.parametrize(
+    ("value", "reason"),
+    [
+        (BASE_LEVEL - 1, f"expected at least {BASE_LEVEL}, .* first complete that upgrade"),
+        (NEWEST_LEVEL + 1, f"expected at most {NEWEST_LEVEL}, "),
+        ("0.17.0", "expected a feature level"),
+        (True, "expected a feature level"),
+    ],
+)
+def test_feature_level_max_must_be_a_level_that_this_build_can_hold(
+    value: object, reason: str
+) -> None:
+    with pytest.raises(ConfigError, match=rf"feature_level_max \(flag\): {reason}"):
+        load(feature_level_max=value)
 
 
 def test_three_settings_are_enough() -> None:
