@@ -1,6 +1,6 @@
 """A program that follows the previous release's manual, and runs with its client or with this one.
 
-    load.py NAME
+    load.py NAME PAUSE_S
 
 It appends the numbers from 0 on to the stream NAME, and prints each once it has read it back. A
 consumer copies them to NAME-copied, and a worker to NAME-worked, each in a transaction. The
@@ -19,6 +19,8 @@ import traceback
 from cute_logger import Client, TxAppend
 
 NAME = sys.argv[1]
+PAUSE_S = float(sys.argv[2])
+"""Time between two numbers."""
 TOPIC = f"{NAME}-topic"
 LAST = b"end"
 appended: set[bytes] = set()
@@ -62,7 +64,7 @@ def append_to_topic(log: Client, value: bytes) -> None:
 
 def append(log: Client) -> None:
     number = 0
-    while not select.select([sys.stdin], [], [], 0.02)[0]:
+    while not select.select([sys.stdin], [], [], PAUSE_S)[0]:
         receipt = log.produce(NAME, b"%d" % number)
         (record,) = log.read(NAME, receipt.first_offset, limit=1, consistency="linearizable")
         assert (record.offset, record.value) == (number, b"%d" % number)
