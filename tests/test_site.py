@@ -23,6 +23,7 @@ VERSION = re.compile(
     r"(?<!aiokafka )(?<![\d.])0\.\d+\.0\b|feature\s+level(?:\]\(\S+\))?\s+\d", re.IGNORECASE
 )
 COMMIT = re.compile(r"\b[0-9a-f]{7,40}\b")
+UPGRADE_PAGES = "docs/upgrading.md", "docs/reference/older-releases.md"
 
 
 @pytest.fixture(scope="module")
@@ -83,13 +84,13 @@ def test_links_hold_and_each_page_of_the_menu_is_in_llms_txt(built: None) -> Non
     assert not [*dead_links()]  # Zensical looks at those to pages alone
 
 
-def test_only_the_upgrade_guide_names_a_release_or_a_feature_level() -> None:
+def test_only_the_pages_on_upgrades_name_a_release_or_a_feature_level() -> None:
     found = (
         site.ROOT / "README.md",
         *site.ROOT.glob("docs/**/*.md"),
         *site.ROOT.glob("deploy/*.md"),
     )
-    pages = {*found} - {*PAGES, site.ROOT / "docs/upgrading.md"}
+    pages = {*found} - {*PAGES, *(site.ROOT / page for page in UPGRADE_PAGES)}
     assert len(pages) > 40
     named = [(page.name, each) for page in pages for each in VERSION.findall(page.read_text())]
     assert not named
