@@ -31,7 +31,7 @@ from support.waiting import until
 from .conftest import DEADLINE_S, Node, leading, node_config, serving
 from .kafka.test_follower_reads import NOT_LEADER, fetch, fetch_at
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_clock")]
+pytestmark = pytest.mark.slow
 
 DELAY_S = 0.4
 QUIET_S = 1.5

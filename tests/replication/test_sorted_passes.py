@@ -25,7 +25,7 @@ from cute_logger.storage.batches.record import Record, encode_records
 from support.replicas import PATIENT, Cluster, MakeCluster, append_of
 from support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_clock")]
+pytestmark = pytest.mark.slow
 
 MiB = 1 << 20
 KEYS_MAX = 20

@@ -389,7 +389,6 @@ async def test_last_attempt_runs_alone_among_the_partitions(log) -> None:
     assert {len(each) for each in together if any(job.is_suspect for job in each)} == {1}
 
 
-@pytest.mark.usefixtures("steady_clock")
 async def test_wait_for_jobs_covers_partitions_without_a_position(log) -> None:
     await log.wait_for_jobs("orders", "g")
     await fill(log, 1, ["orders@3"])

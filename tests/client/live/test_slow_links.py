@@ -28,7 +28,7 @@ from support.nginx import DEFAULTS, nginx
 from support.slow_proxy import SlowProxy
 from support.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_clock")]
+pytestmark = pytest.mark.slow
 
 VALUES = [Random(number).randbytes(10_000) for number in range(60)]
 SIZE = 600_000

@@ -344,7 +344,6 @@ async def test_unstarted_jobs_are_forgotten(log: AsyncClient) -> None:
             pass
 
 
-@pytest.mark.usefixtures("steady_clock")
 async def test_until_empty_does_due_jobs_and_retries_and_leaves_delayed_ones(
     log: AsyncClient,
 ) -> None:

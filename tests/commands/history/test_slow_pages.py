@@ -41,7 +41,6 @@ async def test_copy_shrinks_its_pages(site: Site, monkeypatch: pytest.MonkeyPatc
     assert BYTES_MIN in sizes
 
 
-@pytest.mark.usefixtures("steady_clock")
 async def test_replay_shrinks_a_page_that_misses_its_timeout(tmp_path: Path) -> None:
     async with (
         SlowProxy() as link,

@@ -8,7 +8,7 @@ from cute_logger.client import AsyncClient
 from cute_logger.node.requests.admission.access import Access
 from cute_logger.node.requests.reads import freshness
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_clock")]
+pytestmark = pytest.mark.slow
 
 RECORDS = "/v1/streams/orders/records"
 OFFSET = "/v1/groups/billing/streams/orders/offset"

@@ -267,7 +267,7 @@ async def end_randomly(link: Link, responses: Responses, chance: Random, ending:
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("kind", SOCKET_OPTIONS)
 async def test_any_order_of_operations_keeps_the_bytes_and_their_count(
-    link, kind, ending, seed, monkeypatch, steady_clock
+    link, kind, ending, seed, monkeypatch
 ) -> None:
     """The seed determines the operations, but not how many bytes the kernel takes at a time."""
     chance = Random(f"{seed} {kind} {ending} {bool(link.tls)}")
@@ -513,7 +513,7 @@ async def test_skip_ends_when_the_client_leaves(link) -> None:
 # ---- closing
 
 
-async def test_closing_delivers_what_is_unsent(link, steady_clock) -> None:
+async def test_closing_delivers_what_is_unsent(link) -> None:
     link.limit_socket()
     link.transport.write(DATA[:MiB])
     assert not link.transport.is_closing()
@@ -523,7 +523,7 @@ async def test_closing_delivers_what_is_unsent(link, steady_clock) -> None:
     assert await link.read(ALL) == DATA[:MiB]
 
 
-async def test_writes_after_a_close_with_unsent_bytes_are_discarded(link, steady_clock) -> None:
+async def test_writes_after_a_close_with_unsent_bytes_are_discarded(link) -> None:
     link.limit_socket()
     link.transport.write(DATA[:MiB])
     link.transport.close()
@@ -550,7 +550,7 @@ async def test_client_that_has_only_stopped_sending_gets_its_response(link, is_s
 
 
 @only_tls
-async def test_client_that_has_shut_down_tls_gets_its_response(link, steady_clock) -> None:
+async def test_client_that_has_shut_down_tls_gets_its_response(link) -> None:
     link.limit_socket()
     link.transport.write(DATA[:MiB])
     await link.client.send_raw(link.client.encode(b"request", is_last=True))
@@ -574,7 +574,7 @@ async def test_write_may_fail_just_after_the_socket_had_room(link, monkeypatch) 
 
 
 @pytest.mark.parametrize("ending", ["close", "abort"])
-async def test_writer_is_not_resumed_after_the_end(link, ending, steady_clock) -> None:
+async def test_writer_is_not_resumed_after_the_end(link, ending) -> None:
     link.fill_socket(DATA[:PIECE_BYTES])
     before_next_step(link, getattr(link.transport, ending))
     await link.read(ALL)

@@ -15,7 +15,7 @@ from cute_logger.node.requests import binary_connection, slot
 from support.slow_proxy import SlowProxy
 from support.waiting import DEADLINE_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_clock")]
+pytestmark = pytest.mark.slow
 
 LIMIT_S = 1.5
 VALUES = [bytes(950_000)] * 4

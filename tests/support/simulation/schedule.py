@@ -15,12 +15,13 @@ from zlib import crc32
 
 import pytest
 
+from cute_logger.testing.sim.system import tcp
 from cute_logger.testing.sim.system.kernel import Fiber, NotSimulated, Process, kernel
 
 from ..ports import restart_ports
 from ..seeds import SEED
 from .messages import Result
-from .system import add_test_machine, handle_signal, reset_system, set_timer
+from .system import handle_signal, reset_system, set_timer
 
 VIRTUAL_S_MAX: Final = 1200.0
 """Virtual time after which a test counts as hanging."""
@@ -59,7 +60,7 @@ class SimulatedRun(Process):
     """The process of a test."""
 
     def __init__(self, test: pytest.Item, finish: Callable[[Result], None]) -> None:
-        super().__init__(add_test_machine())
+        super().__init__(tcp.add_machine("test", tcp.LOCALHOST))
         self.result: Result
         self._test = test
         self._finish = finish

@@ -14,13 +14,13 @@ from typing import Any, Final, NoReturn
 
 from cute_logger.testing.sim.system import determinism, tcp
 from cute_logger.testing.sim.system.install import REFUSED_LIBRARIES, install
-from cute_logger.testing.sim.system.kernel import Machine, kernel
+from cute_logger.testing.sim.system.kernel import kernel
 from cute_logger.testing.sim.system.tcp import SPLIT_SHARE
 
 SYNC_S: Final = 0.001
 """Mean virtual duration of an fsync."""
-WALL_SHIFT_S: Final = -30 * 86_400
-"""Puts the simulated date into the past, so that it stays on one side of real files' times."""
+WALL_START_S: Final = 1_790_000_000
+"""The date at which a test begins. It is in the past, so real files are always newer."""
 FIRST_NUMBER: Final = 1 << 20
 """The kernel's first serial number in each test, above those that imports have taken."""
 
@@ -40,7 +40,7 @@ def install_system() -> None:
     sys.stdin, sys.stdout, sys.stderr = streams  # pytest captures them
     logging.root.setLevel(logging.WARNING)
     determinism.reseed(0)
-    vars(determinism).update(new_hash=_new_hash)
+    vars(determinism).update(WALL_START_S=WALL_START_S, new_hash=_new_hash)
     vars(os).update(fsync=_sync, fdatasync=_sync)
     _hide_real_resources()
     _refuse_what_stays_real()
@@ -60,12 +60,6 @@ def reset_system(seed: int) -> None:
     vars(tcp).update(SPLIT_SHARE=SPLIT_SHARE)
     _hashed.clear()
     determinism.reseed(seed)
-
-
-def add_test_machine() -> Machine:
-    machine = tcp.add_machine("test", tcp.LOCALHOST)
-    machine.wall_shift_s = WALL_SHIFT_S
-    return machine
 
 
 def deliver_writes_whole() -> None:
@@ -97,6 +91,7 @@ def _refuse_what_stays_real() -> None:
     vars(tracemalloc).update(start=_refusal("memory is not simulated"))
     vars(signal).update(raise_signal=_refusal("signals are not simulated"))
     vars(os).update(kill=_refusal("signals are not simulated"))
+    vars(sys).update(setprofile=_refusal("a profile of one thread is not simulated"))
     vars(time).update(process_time=_refusal("CPU time is not simulated"))
 
 
