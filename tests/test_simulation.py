@@ -71,7 +71,11 @@ def endings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Ending]:
         ("test_fails_in_teardown", "failure", "in the fixture (in teardown)"),
         ("test_skips", "skipped", "missing program: sample"),
         ("test_fails_as_expected", "skipped", ""),
-        ("test_meets_the_state", "failure", f"earlier tests. To repeat this: .venv/bin/pytest {SAMPLES} "),
+        (
+            "test_meets_the_state",
+            "failure",
+            f"earlier tests. To repeat this: .venv/bin/pytest {SAMPLES} ",
+        ),
     ],
 )
 def test_ending_is_reported(endings: dict[str, Ending], name: str, outcome: str, text: str) -> None:

@@ -41,6 +41,7 @@ def until(log: Client, last: bytes) -> list[Record]:
     return [*takewhile(lambda record: record.value != last, log.tail("app", 0))]
 
 
+@pytest.mark.real
 @pytest.mark.quick
 def test_a_record_has_text_level_logger_and_time(
     cute_cluster: CuteCluster, logger: logging.Logger
@@ -59,6 +60,7 @@ def test_a_record_has_text_level_logger_and_time(
     assert record.timestamp == int(entry.created * 1000)
 
 
+@pytest.mark.real
 def test_a_custom_formatter_runs_on_one_thread_at_a_time(
     cute_cluster: CuteCluster, logger: logging.Logger
 ) -> None:
@@ -84,6 +86,7 @@ def test_a_custom_formatter_runs_on_one_thread_at_a_time(
     assert values == [b"INFO first", b"ERROR second"]
 
 
+@pytest.mark.real
 def test_handler_never_blocks_on_a_hung_cluster_and_reports_dropped_records(
     cute_cluster: CuteCluster, logger: logging.Logger, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -105,6 +108,7 @@ def test_handler_never_blocks_on_a_hung_cluster_and_reports_dropped_records(
     assert notice.headers["lost"] == str(1000 - len(kept))
 
 
+@pytest.mark.real
 def test_missing_stream_is_reported_on_stderr_and_later_in_the_stream(
     cute_cluster: CuteCluster, logger: logging.Logger, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -126,6 +130,7 @@ def test_missing_stream_is_reported_on_stderr_and_later_in_the_stream(
     assert "dropped for stream app: 1" in capsys.readouterr().err
 
 
+@pytest.mark.real
 def test_signal_handler_may_log(cute_cluster: CuteCluster, logger: logging.Logger) -> None:
     log = cute_cluster.client()
     log.create_stream("app")
@@ -153,6 +158,7 @@ def test_signal_handler_may_log(cute_cluster: CuteCluster, logger: logging.Logge
     assert page.high_watermark == count + lines
 
 
+@pytest.mark.real
 def test_handler_survives_a_keyboard_interrupt(
     cute_cluster: CuteCluster, logger: logging.Logger
 ) -> None:
@@ -174,6 +180,7 @@ def test_handler_survives_a_keyboard_interrupt(
     assert [record.value for record in log.read("app", consistency="linearizable")] == [b"behind"]
 
 
+@pytest.mark.real
 def test_handler_works_without_stderr(
     cute_cluster: CuteCluster, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -206,6 +213,7 @@ if child:
 """
 
 
+@pytest.mark.real
 def test_forking_script_with_a_root_handler_flushes_all_records(
     cute_cluster: CuteCluster,
 ) -> None:
@@ -222,6 +230,7 @@ def test_forking_script_with_a_root_handler_flushes_all_records(
     assert not ended.stderr
 
 
+@pytest.mark.real
 def test_json_format_keeps_any_extra_and_the_handler_creates_its_stream(
     cute_cluster: CuteCluster, logger: logging.Logger
 ) -> None:

@@ -59,6 +59,7 @@ def test_malformed_body_raises_an_error(content_type: str, body: bytes) -> None:
         wire.decode_body(content_type, body)
 
 
+@pytest.mark.real
 def test_error_of_a_signal_handler_passes_through(monkeypatch: pytest.MonkeyPatch) -> None:
     def handler(number: int, frame: object) -> None:
         del number, frame

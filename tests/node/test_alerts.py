@@ -14,7 +14,7 @@ import pytest
 from cute_logger.client import AsyncClient
 from support.alerts import Phase, Scrape, check_history, check_raised, describe_alert, scrape_all
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 GROWING = ("cute_group_lag_max", "cute_wal_written_bytes")
 NOWHERE = "http://127.0.0.1:1"

@@ -184,6 +184,7 @@ async def test_operators_commands_work_meanwhile(alone: Node, tmp_path: Path) ->
     await refusal_of_append(alone)
 
 
+@pytest.mark.real
 async def test_cute_read_waits_unless_it_is_local(alone: Node) -> None:
     read = await succeeding(alone.config, "read", "orders", "--consistency=local")
     assert b"b" in read.stdout

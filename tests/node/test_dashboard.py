@@ -44,6 +44,7 @@ def shows(title: str, label: str, text: str) -> str:
     return f"{QUERIES[title]} and on ({label}) {labelled}"
 
 
+@pytest.mark.real
 async def test_a_healthy_cluster_fills_the_panels_and_shows_no_fault(
     cluster: list[Any], tmp_path: Path
 ) -> None:
@@ -93,6 +94,7 @@ def test_the_web_ui_times_the_same_appends_as_the_dashboard() -> None:
         assert set(patterns["method"].split("|")) == {method for _, method in APPENDS}
 
 
+@pytest.mark.real
 def test_the_first_row_shows_a_lost_majority(tmp_path: Path) -> None:
     figures: Scrape = {
         'up{job="cute", instance="n1"}': 1,

@@ -119,6 +119,7 @@ async def test_check_names_the_first_range_of_every_forgery(node, log, monkeypat
         assert failure_of(kept, findings, is_strict=False).startswith("offsets 500 to")
 
 
+@pytest.mark.real
 async def test_rollback_of_the_data_folder_is_noticed(node, log, digest, tmp_path) -> None:
     await log.produce("audit", "first")
     await append(node, FROM_KAFKA, stream="audit")
@@ -271,6 +272,7 @@ async def test_invalid_files_and_compacted_streams_are_refused(log, digest, tmp_
         assert (done.code, done.stdout, "is compacted" in done.stderr) == (1, b"", True)
 
 
+@pytest.mark.real
 async def test_auditor_checks_every_node_with_tls_and_a_read_token(tmp_path) -> None:
     odd = [Record(None, b""), Record(b"", None, {"é": ""}), Record(b"\xff", header_list=PAIRS)]
     async with ProcessCluster.running(tmp_path, tls=True, root_token="the-root-token") as cluster:

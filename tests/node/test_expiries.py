@@ -145,6 +145,7 @@ def write_chain(folder: Path, own: Issued, chain: list[Issued], trusted: list[Is
     return settings_of(folder, "n1")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("case", "cert_days", "ca_days"),
     [
@@ -181,6 +182,7 @@ async def test_first_expiry_of_the_chain_in_use_is_reported(
     assert named == [setting for setting, left in days.items() if left == 10]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("own", "issuer", "reported"),
     [

@@ -32,6 +32,7 @@ async def unfit(fault: Fault, log: AsyncClient, http: aiohttp.ClientSession) -> 
     return fault.urls[0]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("level", ["local", "linearizable"])
 async def test_first_reads_go_to_a_better_node(
     unfit: str, level: str, monkeypatch: pytest.MonkeyPatch

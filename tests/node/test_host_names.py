@@ -83,6 +83,7 @@ async def test_running_voter_is_found_with_slow_lookups(dns: NameServer, node: N
     assert state is probe.ProbeResult.HAS_LEADER
 
 
+@pytest.mark.real
 async def test_previous_address_serves_until_the_name_changes_or_goes(dns: NameServer) -> None:
     resolver = Resolver()
     assert await resolver.resolve("n1.test", None) == ["127.0.0.1"]

@@ -36,6 +36,7 @@ print("after", file=sys.stderr, flush=True)
 """
 
 
+@pytest.mark.real
 def test_log_file_is_reopened_after_rotation(tmp_path: Path) -> None:
     with (tmp_path / "node.log").open("ab") as log:
         subprocess.run([sys.executable, "-c", ROTATED], cwd=tmp_path, stderr=log, check=True)

@@ -309,6 +309,7 @@ async def test_partitions_are_added_if_room_appears_while_they_wait(node) -> Non
     assert node.replica.reads.partition_count("orders") == 3
 
 
+@pytest.mark.real
 async def test_shipping_a_pipe_waits_for_room(node) -> None:
     await node.create("logs")
     set_limit(node, FULL)

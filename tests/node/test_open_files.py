@@ -51,6 +51,7 @@ def test_descriptor_shares_fit_the_open_file_limit(limit: int) -> None:
     assert descriptors.limit_for(shares.connections) <= max(limit, 1024)
 
 
+@pytest.mark.real
 async def test_more_streams_and_connections_than_open_files(tmp_path: Path) -> None:
     ports = free_ports(2)
     url, data = f"http://127.0.0.1:{ports[0]}", tmp_path / "n1"

@@ -34,6 +34,7 @@ async def clicks(node):
     return node
 
 
+@pytest.mark.real
 async def test_commands_with_a_pattern_do_not_warn_of_partitions(clicks, tmp_path) -> None:
     server = ["--server", clicks.config.http_url]
     for pattern, count in (("cl*", b"6\n"), ("cl*@0", b"2\n")):
@@ -43,6 +44,7 @@ async def test_commands_with_a_pattern_do_not_warn_of_partitions(clicks, tmp_pat
     assert (done.stdout.count(b"copied 2 records"), bool(done.stderr)) == (3, False)
 
 
+@pytest.mark.real
 async def test_commands_read_all_partitions(clicks) -> None:
     server = ["--server", clicks.config.http_url]
     read = await cute("read", "clicks", *server)
@@ -76,6 +78,7 @@ async def test_deletion_prompt_covers_all_partitions(
     assert (await clicks.read("clicks@0"))["high_watermark"] == 2
 
 
+@pytest.mark.real
 async def test_key_is_found_in_every_partition(clicks) -> None:
     server = ["--server", clicks.config.http_url]
 
@@ -98,6 +101,7 @@ async def test_key_is_found_in_every_partition(clicks) -> None:
     assert (await cute("get", "clicks", "c7", *server)).stdout == b"again\n"
 
 
+@pytest.mark.real
 async def test_offset_is_read_from_the_partitions_that_have_it(clicks) -> None:
     server = ["--server", clicks.config.http_url]
     for value in "cd":
@@ -178,6 +182,7 @@ async def test_partition_refuses_a_key_with_a_lone_surrogate(clicks) -> None:
             await log.partition("clicks", "\udcff")
 
 
+@pytest.mark.real
 async def test_gap_that_ends_a_tail_names_its_partition(clicks) -> None:
     url = clicks.config.http_url
     async with AsyncClient(url) as log:

@@ -100,6 +100,7 @@ async def test_root_token_is_replaced_while_clients_keep_working(start_node, tmp
     assert node.context.access.is_root("new"), "a file that is empty for a moment locks nobody out"
 
 
+@pytest.mark.real
 async def test_certificates_may_be_in_other_files(start_node, tmp_path, caplog) -> None:
     folder = tmp_path / "certs"
     certified(folder, "n1")

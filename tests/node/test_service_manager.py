@@ -16,6 +16,8 @@ from cute_logger.node import service_manager
 from cute_logger.node.service_manager import ServiceManager
 from support.waiting import until
 
+pytestmark = pytest.mark.real
+
 
 class Systemd:
     def __init__(self, listener: socket.socket) -> None:

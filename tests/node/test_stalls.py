@@ -252,6 +252,7 @@ async def test_connections_that_were_not_accepted_yet_are_doubted(node, monkeypa
         assert await later.ask(request)
 
 
+@pytest.mark.real
 async def test_all_pipelined_requests_are_doubted(start_node, tmp_path):
     certified(tmp_path / "certs", "n1")
     node = await start_node(**settings_of(tmp_path / "certs", "n1"))

@@ -14,7 +14,7 @@ from cute_logger.testing.cluster import CUTE
 from support import netns
 from support.waiting import DEADLINE_S, until_blocking
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 LATE = "10.77.0.99"
 SIGNAL_WHILE_IMPORTING = """

@@ -154,6 +154,7 @@ async def balancer(targets: list[str]) -> AsyncIterator[str]:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.real
 async def test_python_subscribers_leave_also_behind_a_balancer(
     fault: Fault, log: AsyncClient, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,6 +172,7 @@ async def test_python_subscribers_leave_also_behind_a_balancer(
         assert {record.value for record in await waiting} == {b"new"}
 
 
+@pytest.mark.real
 async def test_new_client_reads_from_an_unfit_node_only_if_it_has_no_other(
     fault: Fault, log: AsyncClient, http: aiohttp.ClientSession
 ) -> None:
@@ -220,6 +222,7 @@ async def test_long_poll_does_not_wait_again_at_a_fitter_node(
     assert waits_ms[:2] == [300, 0]
 
 
+@pytest.mark.real
 async def test_kafka_clients_leave(
     fault: Fault, log: AsyncClient, http: aiohttp.ClientSession
 ) -> None:
@@ -270,6 +273,7 @@ async def test_kafka_clients_leave(
                 await end.ask("ApiVersions", 3, software="any", software_version="2")
 
 
+@pytest.mark.real
 async def test_streaming_reads_end_unless_local_and_merely_without_a_leader(
     fault: Fault, log: AsyncClient, http: aiohttp.ClientSession
 ) -> None:

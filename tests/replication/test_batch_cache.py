@@ -83,6 +83,7 @@ def test_least_recently_used_batch_is_evicted_first():
     assert offsets(recent.read(STREAM, 0, 1)) == [0]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("value_bytes", [20, 1000])
 def test_full_cache_uses_its_memory_budget(value_bytes: int):
     room = 1 << 20

@@ -9,7 +9,7 @@ import pytest
 
 from cute_logger.replication.runtime import gc_tuning
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 # In a process of its own, since freezing affects all objects.
 PROGRAM = """

@@ -60,6 +60,7 @@ def claimed_at(node: Replica) -> float:
     return -math.inf if claim is None else claim[1]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("has_tls", [False, True])
 async def test_reinstalled_site_waits_and_can_be_added(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_tls: bool

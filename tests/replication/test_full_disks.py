@@ -24,7 +24,7 @@ from cute_logger.storage.folder.data_folder import BALLAST_NAME
 from support.replicas import PATIENT, Cluster, append_of
 from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 MiB = 1 << 20
 LIMITS = Limits(

@@ -38,6 +38,7 @@ def test_encoded_receipts_give_the_same_results(monkeypatch: pytest.MonkeyPatch)
         assert feed.machine.producers.pair_count == 6
 
 
+@pytest.mark.real
 def test_producer_stream_pair_takes_under_900_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(producers, "UNPACKED_PAIRS_MAX", 10)
     table = producers.ProducerTable()

@@ -118,11 +118,13 @@ def test_snapshot_is_independent_of_blocks_and_later_appends(
         assert list(snapshot.sections(log_states_of(copy))) == saved(copy)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("count", "kept"), [(100, 100), (2_800, 2_800), (6_000, 2_100)])
 def test_key_of_36_characters_takes_under_140_bytes(count: int, kept: int) -> None:
     assert 36 * kept < retained_bytes(lambda: filled(count, kept)) < 140 * kept
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("left", "bytes_max"), [(0, 250), (1, 750), (3, 1_000)])
 def test_expiry_releases_the_memory(left: int, bytes_max: int) -> None:
     def shrunk() -> KeyTable:
@@ -134,6 +136,7 @@ def test_expiry_releases_the_memory(left: int, bytes_max: int) -> None:
     assert retained_bytes(lambda: [shrunk() for _ in range(20)]) < 20 * bytes_max
 
 
+@pytest.mark.real
 def test_checkpoint_does_not_copy_the_keys() -> None:
     feed = GroupFeed()
     feed(CreateStream("keyed", {}, feed.now))

@@ -21,7 +21,7 @@ from support.certificates import HOST, certified, files_of, sign
 from support.ports import free_ports
 from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 class Inbox:

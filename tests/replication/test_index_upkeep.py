@@ -133,6 +133,7 @@ def test_step_is_bounded_by_decompressed_bytes(
     assert (state(node), node.find("i", SearchRequest(eq=b"19"))) == ("ready", [19])
 
 
+@pytest.mark.real
 @KINDS
 @pytest.mark.parametrize("on", ["value:/v/*", "header:v[]"])
 def test_values_of_one_large_array_are_not_all_held(node: Indexed, kind: str, on: str) -> None:
@@ -463,6 +464,7 @@ else:
 """A script that marks the records as indexed without any values."""
 
 
+@pytest.mark.real
 @KINDS
 def test_files_of_a_released_build_are_rebuilt_once(node: Indexed, kind: str) -> None:
     released = [*command_of(LEVEL_6), sys.executable, "-P", "-c", RELEASED_INDEXER]

@@ -105,6 +105,7 @@ def take_all_inodes(folder: Path) -> None:
             (folder / f"other-{number}").touch()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("writers", [1, 300])
 async def test_streams_are_refused_until_some_are_deleted(start: Start, writers: int) -> None:
     cluster = await start(300)
@@ -124,6 +125,7 @@ async def test_streams_are_refused_until_some_are_deleted(start: Start, writers:
     await append(node, "more")
 
 
+@pytest.mark.real
 async def test_node_restarts_and_deletes_after_other_files_took_every_inode(start: Start) -> None:
     cluster = await start(300)
     node, folder = await cluster.leader(), cluster.folder_of("n1")
@@ -146,6 +148,7 @@ async def test_node_restarts_and_deletes_after_other_files_took_every_inode(star
     await until(lambda: len(os.listdir(folder / "streams")) == 1, "the removal")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_stalled", [False, True])
 async def test_small_segments_do_not_use_up_the_inodes(start: Start, is_stalled: bool) -> None:
     """While the streams thread is stalled, no segment is created and nothing is measured."""
@@ -164,6 +167,7 @@ async def test_small_segments_do_not_use_up_the_inodes(start: Start, is_stalled:
     await until(lambda: has_recovered(node), "free inodes")
 
 
+@pytest.mark.real
 async def test_partitions_that_would_crash_one_follower_are_refused(start: Start) -> None:
     cluster = await start(5000, 5000, 5000)
     leader = await cluster.leader()

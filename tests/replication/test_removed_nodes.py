@@ -86,6 +86,7 @@ class Thief:
         )
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("messages", [QUESTIONS, FORGERIES], ids=["questions", "forgeries"])
 async def test_key_of_a_removed_node_grants_no_access(
     make_cluster: MakeCluster, tmp_path: Path, messages: tuple[Message, ...]

@@ -340,6 +340,7 @@ def fill(folder: Path, left_bytes: int) -> None:
         os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, size)
 
 
+@pytest.mark.real
 async def test_sort_gives_way_to_appends_when_the_disk_fills(
     small_disk: Cluster, passes: Passes, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -366,6 +367,7 @@ async def test_sort_gives_way_to_appends_when_the_disk_fills(
     assert passes.completed[:2] == ["memory", "memory"]
 
 
+@pytest.mark.real
 async def test_node_survives_a_disk_that_fills_between_two_writes_of_a_sort(
     small_disk: Cluster,
     passes: Passes,

@@ -83,6 +83,7 @@ async def test_identified_node_may_send_large_messages() -> None:
     link.connection_lost(None)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("host", ["a" * 64, "a\0b", ".."])
 async def test_invalid_address_is_dialled_again_when_it_changes(host: str) -> None:
     """A member that moved to an invalid address is reached once it announces a valid one."""

@@ -50,8 +50,8 @@ SIMULATED_PATHS: Final = (
     "simulation_samples.py",
 )
 """Paths whose tests run on the simulated operating system, unless they are marked `real`."""
-REAL_FOLDERS: Final = ("client/eventsourcing/", "node/ui/")
-"""The exceptions among their subfolders, whose fixtures start processes."""
+REAL_FOLDERS: Final = ("client/eventsourcing/", "node/ui/", CORE_FOLDER)
+"""The exceptions among their subfolders. Two start processes, and Raft's has a clock of its own."""
 FIRST: Final = ("test_released_examples.py", *SLOW_FOLDERS, "test_", "testing/")
 """Paths that run first, in this order, so that no long file starts last and delays a run."""
 PARTS: Final = {

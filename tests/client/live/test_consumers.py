@@ -175,6 +175,7 @@ with Client(url) as log, log.consume("orders", group="billing", partition=partit
 """
 
 
+@pytest.mark.real
 async def test_another_member_takes_over_immediately_after_a_crash(
     node, log: AsyncClient, form: str
 ) -> None:
@@ -209,6 +210,7 @@ with Client(url) as log, log.consume("orders", group="billing", partition=partit
 """
 
 
+@pytest.mark.real
 async def test_consumer_that_crashes_on_entry_is_replaced_immediately(
     node, log: AsyncClient, form: str
 ) -> None:

@@ -286,6 +286,7 @@ with Client(url) as log, log.work("orders", group="printers", until_empty=until_
 """
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("until_empty", "number", "code"),
     [(True, signal.SIGTERM, 143), (True, signal.SIGINT, 130), (True, 0, 0), (False, 15, 0)],

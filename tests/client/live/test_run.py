@@ -24,7 +24,7 @@ from cute_logger.client.work.exchange import Report
 from cute_logger.testing.cluster import ProcessCluster
 from support.waiting import DEADLINE_S, until_blocking
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -117,6 +117,7 @@ async def test_upload_is_sent_once_if_a_proxy_drops_its_header(
     await check_hidden_upload(link, link.url, monkeypatch)
 
 
+@pytest.mark.real
 async def test_upload_that_nginx_buffers_is_sent_once(
     link: SlowProxy, tmp_path, monkeypatch
 ) -> None:
@@ -210,6 +211,7 @@ async def test_transfer_of_a_command_outlasts_its_timeout(link: SlowProxy, monke
         assert [record.value for record in await log.read("batch")] == VALUES
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("source", "is_accepted"), [("file", True), ("-", True), ("file", False)])
 async def test_ship_compresses_if_the_node_accepts_that(
     link: SlowProxy, tmp_path, monkeypatch, source: str, is_accepted: bool

@@ -276,11 +276,13 @@ async def test_first_records_of_a_partition_arrive(scene, case, caplog) -> None:
 # ---- a reader that waits, waits through an outage
 
 
+@pytest.mark.real
 def test_all_ways_share_one_outage() -> None:
     """The seeds are the scenario's `OUTAGES`."""
     assert_pass(play(OUTAGE, extent([0], [0, 1, 2]), [], 20))
 
 
+@pytest.mark.real
 def test_tails_leave_a_node_that_stays_alone_within_a_second() -> None:
     assert_pass(play(OUTAGE.with_name("partial_recovery.py"), extent([1], range(6)), [], 5))
 
@@ -306,6 +308,7 @@ async def test_one_busy_partition_among_many_needs_few_round_trips(
 # ---- memory
 
 
+@pytest.mark.real
 @under("backlog")
 async def test_decoded_records_have_one_bound(scene, case, request) -> None:
     names = names_of(40 if case.way.covers_topic else 1)
@@ -407,6 +410,7 @@ async def test_worker_prefetches_fewer_jobs_once_they_are_large(node, monkeypatc
     assert max(ready) <= 3 * MiB  # the limit, a response, and one that was in flight
 
 
+@pytest.mark.real
 @under("left", "failed")
 async def test_nothing_is_kept_afterwards(scene, case, request) -> None:
     log, program, names = scene.log, scene.program, names_of(3 if case.way.covers_topic else 1)

@@ -455,6 +455,7 @@ async def test_timeout_or_exit_counts_as_an_attempt(
     assert (attempts, len(await log.read("dead"))) == ([2, 3], 1)
 
 
+@pytest.mark.real
 async def test_shutdown_does_not_count_as_an_attempt(log: AsyncClient) -> None:
     await log.produce("jobs", "slow")
     begun = asyncio.Event()

@@ -193,6 +193,7 @@ def test_tx_append_encodes_its_value_at_once() -> None:
         TxAppend("orders")
 
 
+@pytest.mark.real
 def test_json_works_without_pydantic() -> None:
     program = """
 import dataclasses, sys

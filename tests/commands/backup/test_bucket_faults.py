@@ -131,6 +131,7 @@ async def test_commands_outlast_an_outage_that_the_archiver_reports(proxy, monke
         assert attempts == expected
 
 
+@pytest.mark.real
 async def test_upload_that_progresses_outlasts_its_limit(proxy, monkeypatch) -> None:
     """The session's clock advances a second for each 4 KiB that the proxy forwards."""
     forward = proxy._forward

@@ -13,6 +13,7 @@ import pytest
 from support.waiting import DEADLINE_S
 
 pytestmark = [
+    pytest.mark.real,
     pytest.mark.slow,
     pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc"),
 ]

@@ -17,7 +17,7 @@ from support.command import cute
 
 from ...node.conftest import Node
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 pytest.importorskip("s3fs", reason="backups in object storage need the extra s3")
 moto = pytest.importorskip("moto.server", reason="needs moto, an S3 server for tests")

@@ -162,6 +162,7 @@ async def test_upgraded_cluster_adds_an_incremental_backup_and_prunes(
         assert await facts(client) == expected
 
 
+@pytest.mark.real
 @newest_in_sample
 async def test_backups_restore_after_this_build_has_added_to_their_location(
     kept: Path, url: str, said: Any, tmp_path: Path
@@ -191,6 +192,7 @@ def archive(version: str, tmp_path: Path) -> str:
     return url
 
 
+@pytest.mark.real
 @each_archive
 async def test_archive_restores_before_and_after_this_build_has_continued_it(
     archive: str, version: str, tmp_path: Path
@@ -234,6 +236,7 @@ async def released_backup(*words: str) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.real
 async def test_newest_release_restores_a_backup_and_an_archive_of_this_build(
     start_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

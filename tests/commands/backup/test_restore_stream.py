@@ -148,6 +148,7 @@ async def test_workers_repeat_no_job_after_a_stream_restore(
     assert [job["record"]["value"] for job in again["jobs"]] == ["b", "d", "f"]
 
 
+@pytest.mark.real
 async def test_trimmed_records_are_restored_under_another_name(client: AsyncClient, backup) -> None:
     await client.create_stream("orders")
     await client.produce("orders", [*"abcdef"])
@@ -168,6 +169,7 @@ async def test_trimmed_records_are_restored_under_another_name(client: AsyncClie
     assert not (await client.produce("trimmed", "g", idempotency_key="not-trimmed")).duplicate
 
 
+@pytest.mark.real
 async def test_dead_letters_keep_their_marks(
     node: Node, client: AsyncClient, backup, tmp_path: Path
 ) -> None:
@@ -290,6 +292,7 @@ async def test_as_many_other_records_do_not_pass_for_a_finished_restore(
     assert (done.code, "with other records" in done.stderr) == (1, True)
 
 
+@pytest.mark.real
 async def test_restore_does_not_touch_a_stream_with_other_records(
     client: AsyncClient, backup
 ) -> None:
@@ -304,6 +307,7 @@ async def test_restore_does_not_touch_a_stream_with_other_records(
     assert "no backup" in await backup("restore-stream", "other", code=1)
 
 
+@pytest.mark.real
 async def test_restore_distinguishes_streams_with_the_same_name(
     client: AsyncClient, backup, tmp_path: Path
 ) -> None:
@@ -324,6 +328,7 @@ async def test_restore_distinguishes_streams_with_the_same_name(
     assert (await backup("restore-stream", "orders", "--until", choices[2][0]))["records"] == 5
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("config", [{}, {"retention.ms": "3d"}])
 async def test_name_conflict_explains_how_to_restore_the_old_stream(
     client: AsyncClient, backup, config: dict[str, str]
@@ -342,6 +347,7 @@ async def test_name_conflict_explains_how_to_restore_the_old_stream(
     assert not await client.indexes("orders")
 
 
+@pytest.mark.real
 async def test_another_cluster_that_has_the_stream_is_named(
     client: AsyncClient, backup, tmp_path: Path
 ) -> None:
@@ -428,6 +434,7 @@ async def test_record_above_another_clusters_size_limit_is_restored(
         assert [each.value for each in await its.read("orders")] == [value]
 
 
+@pytest.mark.real
 async def test_group_on_a_matching_pattern_needs_the_option(
     node: Node, client: AsyncClient, backup, tmp_path: Path
 ) -> None:

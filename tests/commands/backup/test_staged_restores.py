@@ -184,6 +184,7 @@ async def test_gaps_of_compaction_stay(site: Site) -> None:
     assert (await site.client.produce("orders@0", Record("x", "new"))).first_offset == 13
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("backup_before", ["begin", "stage", "publish"])
 async def test_backup_and_archive_have_a_restore(
     site: Site, tmp_path: Path, backup_before: RestoreStep

@@ -8,6 +8,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
+import pytest
+
 from cute_logger.commands.bench.case import Assignment, Case, Kind
 from cute_logger.commands.bench.loads import due_times, run_assignment
 from cute_logger.commands.bench.results import WorkerResult
@@ -85,6 +87,7 @@ def test_due_times_do_not_drift() -> None:
     assert list(due_times(100.0, 4, 3)) == [100.0, 100.25, 100.5]
 
 
+@pytest.mark.real
 async def test_stall_counts_toward_every_append_due_during_it() -> None:
     """One append takes 0.2 s and 19 others wait for it,
     which makes twenty slow samples, not one."""
@@ -95,12 +98,14 @@ async def test_stall_counts_toward_every_append_due_during_it() -> None:
     assert share.latencies.percentile_s(75) > 0.05
 
 
+@pytest.mark.real
 async def test_warm_up_appends_are_not_measured() -> None:
     case = Case(Kind.FIXED_RATE, value_bytes=10, rate=200, seconds=0.1, warm_up_s=0.1)
     share = await play(MemoryLog(), case)
     assert (share.records, share.total) == (20, 40)
 
 
+@pytest.mark.real
 async def test_failures_are_counted_and_do_not_end_the_load() -> None:
     case = Case(Kind.ONE_IN_FLIGHT, value_bytes=10, seconds=0.5, warm_up_s=0)
     share = await play(MemoryLog(failure=OSError("no")), case)
@@ -108,6 +113,7 @@ async def test_failures_are_counted_and_do_not_end_the_load() -> None:
     assert (share.records, share.error) == (0, "OSError: no")
 
 
+@pytest.mark.real
 async def test_pipeline_counts_appends_acknowledged_in_time() -> None:
     log = MemoryLog()
     case = Case(Kind.PIPELINED, value_bytes=10, seconds=1, warm_up_s=0.05)
@@ -116,12 +122,14 @@ async def test_pipeline_counts_appends_acknowledged_in_time() -> None:
     assert share.latencies.percentile_s(50) >= 0.001
 
 
+@pytest.mark.real
 async def test_fill_appends_exactly_the_requested_amount() -> None:
     log = MemoryLog()
     await play(log, Case(Kind.PIPELINED, value_bytes=10), records=25)
     assert len(log.values) == 25
 
 
+@pytest.mark.real
 async def test_a_reader_that_does_not_find_all_records_fails() -> None:
     case = Case(Kind.CATCH_UP, value_bytes=10)
     complete = await play(MemoryLog(values=[b"v"] * 7), case, "read", records=7)
@@ -130,6 +138,7 @@ async def test_a_reader_that_does_not_find_all_records_fails() -> None:
     assert short.error == "ValueError: s: 6 of 7 records read"
 
 
+@pytest.mark.real
 async def test_tail_latency_runs_from_due_time_to_read() -> None:
     log = MemoryLog(stall_s=0.1)
     case = Case(Kind.TAIL, value_bytes=16, rate=100, seconds=0.3, warm_up_s=0)

@@ -12,6 +12,7 @@ from cute_logger.client import AsyncClient, Record, SessionLost
 from support.command import cute_here
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("data", "options", "field"),
     [
@@ -32,6 +33,7 @@ async def test_key_that_names_a_field_gets_a_note(
         assert [record.key for record in await log.read("s")] == [b"customer"] * 2
 
 
+@pytest.mark.real
 async def test_create_with_empty_input_creates_the_stream(url: str) -> None:
     async with AsyncClient(url) as log:
         await log.create_stream("old", {"cleanup.policy": "compact"})
@@ -40,6 +42,7 @@ async def test_create_with_empty_input_creates_the_stream(url: str) -> None:
         assert {stream.name for stream in await log.streams()} == {"old", "new"}
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("term", ["ms=0.5", "/a/ms=0.5", 'ms="0.5"'])
 async def test_advice_finds_a_number_in_another_notation(url: str, term: str) -> None:
     async with AsyncClient(url) as log:
@@ -53,6 +56,7 @@ async def test_advice_finds_a_number_in_another_notation(url: str, term: str) ->
     assert (await cute_here("count", "s", *terms, "--server", url)).stdout == b"1\n"
 
 
+@pytest.mark.real
 async def test_undated_lines_get_a_note_unless_the_user_has_chosen(
     url: str, tmp_path: Path
 ) -> None:
@@ -83,6 +87,7 @@ async def test_unknown_option_gets_advice(command: str, advice: str) -> None:
     assert (done.code, advice in done.stderr, "'--from'" in done.stderr) == (2, True, False)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("command", ["produce", "import"])
 @pytest.mark.parametrize("saved_as", ["cp1250", "utf-8-sig", "utf-16"])
 async def test_encoding_applies_to_rows_without_a_mark(
@@ -98,6 +103,7 @@ async def test_encoding_applies_to_rows_without_a_mark(
         assert "Łódź" in record.value.decode()
 
 
+@pytest.mark.real
 async def test_time_field_takes_any_date_that_begins_with_its_year(url: str) -> None:
     data = b"at\n2026-01-31 09:00\n2026/01/31 09:00:00\n2026.1.31 9:00\n2026-01-31 9:00\n"
     words = ["produce", "s", "--create", "--rows", "--time-field=at", "--server", url]
@@ -108,6 +114,7 @@ async def test_time_field_takes_any_date_that_begins_with_its_year(url: str) -> 
     assert times == times[:1] * 4
 
 
+@pytest.mark.real
 async def test_after_that_was_meant_as_an_offset_is_reported(
     url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -22,6 +22,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.real
 async def test_each_node_gets_a_certificate_and_a_key_of_one_ca(tmp_path) -> None:
     folder = tmp_path / "certs"
     done = await cute("certs", "init", str(folder), *NODES)
@@ -35,6 +36,7 @@ async def test_each_node_gets_a_certificate_and_a_key_of_one_ca(tmp_path) -> Non
         assert stat.S_IMODE(key.stat().st_mode) == 0o600
 
 
+@pytest.mark.real
 async def test_second_run_keeps_existing_files_unless_renewing(tmp_path) -> None:
     await cute_here("certs", "init", str(tmp_path), *NODES)
     before = contents(tmp_path)
@@ -50,6 +52,7 @@ async def test_second_run_keeps_existing_files_unless_renewing(tmp_path) -> None
     assert changed == {"n1.pem", "n1-key.pem"}
 
 
+@pytest.mark.real
 @as_root
 async def test_renewed_certificate_keeps_its_read_permissions(tmp_path) -> None:
     folder = give_away(tmp_path)
@@ -79,6 +82,7 @@ def test_renewed_key_is_unreadable_by_other_groups(tmp_path, monkeypatch) -> Non
     assert (key.read_text(), stat.S_IMODE(key.stat().st_mode)) == ("new", 0o600)
 
 
+@pytest.mark.real
 async def test_wrong_names_and_a_lost_key_are_refused(tmp_path) -> None:
     for wrong in ("n1", "n1=", "=h", "n1=*.example.org", "ca=h", "ca-key=h", "n/1=h"):
         done = await cute_here("certs", "init", str(tmp_path), "--node", wrong)
@@ -90,6 +94,7 @@ async def test_wrong_names_and_a_lost_key_are_refused(tmp_path) -> None:
     assert "ca-key.pem" in done.stderr
 
 
+@pytest.mark.real
 @pytest.mark.slow
 async def test_node_check_validates_certificates(tmp_path) -> None:
     certified(tmp_path / "certs", "n1", "n2", days=20, is_old=True)

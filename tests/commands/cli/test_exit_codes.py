@@ -10,7 +10,7 @@ import pytest
 from support.command import CUTE, cute, start_cute
 from support.scripted_node import Plays, ScriptedNode
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(

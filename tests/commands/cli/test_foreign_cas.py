@@ -9,6 +9,8 @@ from cute_logger.common.tls.certificates import Certificates
 from support.certificates import files_of, foreign_ca
 from support.command import cute_here
 
+pytestmark = pytest.mark.real
+
 HOST = "log.example.org"
 INIT = ("certs", "init", "--renew", "--node", f"n1={HOST}")
 

@@ -70,6 +70,7 @@ def test_desc_and_reverse_are_one_option(name: str) -> None:
     assert desc == reverse != neither
 
 
+@pytest.mark.real
 def test_help_lists_every_command_without_loading_heavy_libraries() -> None:
     script = (
         "import sys; from cute_logger.commands.cli.main import run; code = run(['--help']);"
@@ -83,6 +84,7 @@ def test_help_lists_every_command_without_loading_heavy_libraries() -> None:
         assert f"  {name} " in done.stdout
 
 
+@pytest.mark.real
 def test_node_imports_only_the_modules_it_needs() -> None:
     """Three nodes that start together compete for CPU time during their imports."""
     script = (
@@ -103,6 +105,7 @@ def test_node_imports_only_the_modules_it_needs() -> None:
     assert (done.stdout, done.stderr) == ("[] True True\n", "")
 
 
+@pytest.mark.real
 def test_up_imports_no_heavy_libraries() -> None:
     script = (
         "import sys, cute_logger.commands.cli.node.up;"
@@ -114,6 +117,7 @@ def test_up_imports_no_heavy_libraries() -> None:
     assert (done.stdout, done.stderr) == ("[]\n", "")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("command", "spared"),
     [
@@ -133,6 +137,7 @@ def test_command_does_not_import_a_large_part_that_it_does_not_use(command, spar
     assert f"cute_logger.{spared}" not in modules
 
 
+@pytest.mark.real
 async def test_client_command_imports_only_the_modules_it_needs(node: ScriptedNode) -> None:
     """Imports dominate the run time of a small command."""
     script = (

@@ -75,6 +75,7 @@ async def test_missing_backup_folder_is_not_an_empty_list(tmp_path: Path) -> Non
     assert (missing.code, "no such folder" in missing.stderr) == (1, True)
 
 
+@pytest.mark.real
 async def test_a_shell_completes_streams(node: ScriptedNode) -> None:
     variables = {"_CUTE_COMPLETE": "bash_complete", "COMP_CWORD": "2", "CUTE_SERVER": node.url}
     for typed, found in (("cute read or", b"plain,orders\n"), ("cute stream inf", b"plain,info\n")):

@@ -14,7 +14,7 @@ from cute_logger.commands.cli.reading import global_order as order_log
 from cute_logger.commands.cli.reading.read import FORMATS
 from support.command import cute_here, start_cute
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 async def written(url: str) -> list[int]:

@@ -16,6 +16,8 @@ from cute_logger.client import AsyncClient
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, cute_here, start_cute
 
+pytestmark = pytest.mark.real
+
 
 async def test_arbitrary_bytes_round_trip(url: str) -> None:
     content = random.Random(1).randbytes(300_000) + b"\n"

@@ -6,7 +6,7 @@ import pytest
 
 from support.command import cute
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 async def test_seeds_are_counted_by_mode() -> None:

@@ -12,6 +12,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
 
+@pytest.mark.real
 async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
     root = tmp_path / "root"
     async with ProcessCluster.running(tmp_path, count=1, root_token="the-root-token") as node:
@@ -47,6 +48,7 @@ async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
         assert "unknown or revoked token" in refused.stderr
 
 
+@pytest.mark.real
 async def test_cluster_without_token_checks_is_reported(url: str) -> None:
     for variables in {}, {"CUTE_TOKEN": "any"}:
         made = await cute_here(
@@ -70,6 +72,7 @@ async def test_expiry_without_a_unit_is_refused() -> None:
         assert why in refused.stderr
 
 
+@pytest.mark.real
 async def test_doctor_names_tokens_for_some_streams_and_all_groups(tmp_path: Path) -> None:
     async with (
         ProcessCluster.running(tmp_path, count=1, root_token="the-root-token") as node,
@@ -86,6 +89,7 @@ async def test_doctor_names_tokens_for_some_streams_and_all_groups(tmp_path: Pat
             assert done.stdout.count(b"may use all groups: wide.") == expected
 
 
+@pytest.mark.real
 async def test_token_is_declared_once(client, shell) -> None:
     line = "token create declared --if-missing --role read --streams a,b --expires 1d"
     for refused_line in line, f"{line} --dry-run", line.replace("--if-missing", ""):

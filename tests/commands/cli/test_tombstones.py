@@ -11,7 +11,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.client.internal import caller_of
 from cute_logger.commands.admin import calls, tombstones
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 DELETE = "produce users --key 'a b' --tombstone"
 DELETE_IN_FIRST = "produce users@0 --key 'a b' --tombstone"

@@ -13,7 +13,7 @@ from cute_logger.common.partitioners import Partitioner, partition_of
 from support.command import cute
 from support.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 NAMES = ["t@0", "t@1", "t@2"]
 KEYS = [f"key-{number}" for number in range(40)]

@@ -22,6 +22,7 @@ from .test_import import ODD, contents
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("protocol", "topic"), [("classic", "logs"), ("consumer", "^l.gs$")])
 async def test_kafka_group_without_a_commit_holds_back_only_its_topics(
     site: Site, protocol: str, topic: str

@@ -88,6 +88,7 @@ async def test_consumer_resumes_in_the_only_trimmed_stream_of_an_entry(site: Sit
     assert seen + await consumed(site, 1) + await consumed(site) == "abcde"
 
 
+@pytest.mark.real
 async def test_release_and_this_build_resume_at_each_others_positions(site: Site) -> None:
     await transact(site, x="ab", y="cd")
     await site.append(*"efg", stream="x")

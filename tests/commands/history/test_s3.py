@@ -30,6 +30,7 @@ def bucket(site: Site, storage: dict[str, str], request: Any) -> Iterator[Site]:
     s3fs.S3FileSystem.clear_instance_cache()
 
 
+@pytest.mark.real
 async def test_concurrent_runs_then_trim_verify_and_import(bucket: Site) -> None:
     await bucket.append(*"abc")
     words = ("history", "copy", "logs", bucket.path, "--json", "--server", bucket.server)

@@ -48,6 +48,7 @@ def start(cute_cluster) -> Iterator:
         yield start
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("seed", seeds(extent(1, 8)))
 def test_every_line_is_stored_once_through_rotations_kills_and_failovers(
     cute_cluster, start, tmp_path, seed
@@ -83,6 +84,7 @@ def test_every_line_is_stored_once_through_rotations_kills_and_failovers(
         assert [*filter(set(lines).__contains__, stored)] == lines
 
 
+@pytest.mark.real
 @needs_programs("nginx", "logrotate")
 def test_logs_of_nginx_through_logrotate(cute_cluster, start, tmp_path) -> None:
     log, (port,) = cute_cluster.client(), free_ports(1)
@@ -123,6 +125,7 @@ def test_logs_of_nginx_through_logrotate(cute_cluster, start, tmp_path) -> None:
     assert len(log.read("logs", level="error")) == 200
 
 
+@pytest.mark.real
 def test_a_pipe_sends_while_it_is_open_and_keeps_its_last_line_at_a_signal(
     cute_cluster, start
 ) -> None:
@@ -145,6 +148,7 @@ def odd_files(tmp_path, monkeypatch) -> None:
     write(Path("good"), ["2025-01-31 12:00:00 ERROR none", "undated"])
 
 
+@pytest.mark.real
 async def test_bad_files_are_named_and_the_others_are_sent_with_the_least_token(
     tmp_path, odd_files
 ) -> None:
@@ -210,6 +214,7 @@ async def test_a_streams_name_must_leave_room_for_that_of_its_positions() -> Non
     assert (done.code, ".positions' is not a valid name" in done.stderr) == (2, True)
 
 
+@pytest.mark.real
 async def test_a_preview_names_the_pattern_that_matches_nothing(tmp_path: Path) -> None:
     (path := tmp_path / "app.log").write_text("order 7\nother\n")
     patterns = "--pattern=order (?P<order>.)", "--pattern=user (?P<user>.)"
@@ -217,6 +222,7 @@ async def test_a_preview_names_the_pattern_that_matches_nothing(tmp_path: Path) 
     assert (done.code, done.stderr) == (0, "cute: --pattern 2 of 2 matches none of these lines\n")
 
 
+@pytest.mark.real
 async def test_a_preview_is_utf_8_in_any_locale() -> None:
     done = await cute(
         "ship", "logs", "-", "--dry-run", stdin="Köln".encode(), PYTHONIOENCODING="ascii"
@@ -224,6 +230,7 @@ async def test_a_preview_is_utf_8_in_any_locale() -> None:
     assert "Köln".encode() in done.stdout
 
 
+@pytest.mark.real
 @pytest.mark.skipif(os.getuid() == 0 and not shutil.which("setpriv"), reason=f"{MISSING}setpriv")
 def test_unreadable_folders_and_links_are_named_without_failing_the_run(
     cute_cluster, tmp_path

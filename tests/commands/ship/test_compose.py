@@ -133,6 +133,7 @@ def test_busy_pipe_does_not_hold_back_a_quiet_container() -> None:
     assert batch.records[0].json()["message"] == "ERROR a"
 
 
+@pytest.mark.real
 def test_busy_file_is_sent_and_resumed(cute_cluster, tmp_path: Path) -> None:
     log = cute_cluster.client()
     path = tmp_path / "compose.log"
@@ -156,6 +157,7 @@ def test_busy_file_is_sent_and_resumed(cute_cluster, tmp_path: Path) -> None:
     assert messages(log) == expected
 
 
+@pytest.mark.real
 async def test_note_names_the_option_once(tmp_path: Path) -> None:
     write(tmp_path / "a.log", ["web-1  | ERROR a"] * 3)
     words = ("ship", "logs", str(tmp_path / "a.log"), "--dry-run")

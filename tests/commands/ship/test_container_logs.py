@@ -115,6 +115,7 @@ def test_late_traceback_gets_the_note() -> None:
     assert gets_note([f"{STAMP} {line}" for line in ["INFO a"] * 200 + TRACE + ["INFO a"]])
 
 
+@pytest.mark.real
 async def test_note_names_the_option_and_changes_no_message(tmp_path: Path) -> None:
     text, _ = write(tmp_path / "a.log", [f"{STAMP} {LINES[0]}"] * 2)
     words = ("ship", "logs", str(tmp_path / "a.log"), "--dry-run")

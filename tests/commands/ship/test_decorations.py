@@ -103,6 +103,7 @@ def test_other_output_is_not_joined(first: str, printed: str) -> None:
     assert messages(texts) == texts
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("line", "is_noted"),
     [

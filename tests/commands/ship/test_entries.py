@@ -316,6 +316,7 @@ def in_greenlet(step):
 """
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "levels"),

@@ -28,7 +28,7 @@ from support.log_files import ROTATIONS, compress, messages, numbered, rotate, r
 from support.seeds import seeds
 from support.waiting import until_blocking
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 APP = Path("app.log")
 BANNER = [f"the same banner, line {number}" for number in range(100)]

@@ -20,6 +20,7 @@ from support.skips import needs_programs
 from support.waiting import DEADLINE_S, until_blocking
 
 pytestmark = [
+    pytest.mark.real,
     pytest.mark.slow,
     needs_programs(WRITER or "systemd-journal-remote"),
 ]

@@ -188,6 +188,7 @@ def test_string_key_or_value_is_encoded_as_utf_8(field) -> None:
         records_of(body)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("raw", "content_type"),
     [

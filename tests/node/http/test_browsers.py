@@ -60,6 +60,7 @@ async def test_non_browser_client_may_use_any_host_name(node, program) -> None:
         await node.call("GET", "/v1/streams", status=200, headers=program | {"Host": host})
 
 
+@pytest.mark.real
 async def test_dns_rebinding_fails_in_a_real_browser(node) -> None:
     """The page is loaded from another server, and its host name then resolves to this node."""
     if reason := missing():

@@ -11,7 +11,7 @@ import pytest
 from cute_logger.client import AsyncClient
 from cute_logger.node.http.handlers import reads
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 READERS = 40
 LARGE = b"x" * 20_000

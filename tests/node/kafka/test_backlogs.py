@@ -258,6 +258,7 @@ async def test_partitions_with_a_backlog_advance_equally(end: KafkaEnd, file_rea
     assert len(file_reads) == len(set(file_reads))
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_secure", [False, True], ids=["plain", "TLS"])
 async def test_large_responses_reach_a_client_that_stalls(
     start_node: Any, tmp_path: Path, is_secure: bool

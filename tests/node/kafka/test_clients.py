@@ -37,6 +37,7 @@ def follower(cluster: Sequence[Any]) -> Any:
     return cluster[1]
 
 
+@pytest.mark.real
 @needs_programs("kcat")
 async def test_kcat(follower: Any) -> None:
     for codec in CODECS:
@@ -78,6 +79,7 @@ async def test_aiokafka(follower: Any) -> None:
     assert place["offset"] == 50
 
 
+@pytest.mark.real
 async def test_confluent_kafka(follower: Any) -> None:
     at = {"bootstrap.servers": address(follower)}
 
@@ -126,6 +128,7 @@ async def test_negative_offset_is_stored_unchanged(node: Any) -> None:
     assert (told["offset"], told["negative_offset"]) == (None, -2)
 
 
+@pytest.mark.real
 async def test_keyless_records_in_a_compacted_topic_are_identified(node: Any) -> None:
     def run() -> list[int]:
         producer, errors = Producer({"bootstrap.servers": address(node), "linger.ms": 60_000}), []

@@ -90,6 +90,7 @@ async def is_closed_at(end: KafkaEnd, name: str, version: int, fields: dict[str,
     return False
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("asked", [REQUESTS[0], REQUESTS[2]], ids=lambda asked: asked[0])
 async def test_request_that_gets_no_referral_ends_the_connection(
     cut_off: URL, asked: tuple[str, int, dict[str, Any]]
@@ -99,6 +100,7 @@ async def test_request_that_gets_no_referral_ends_the_connection(
         await until(lambda: is_closed_at(end, *asked))
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "refresh_ms", [5_000, pytest.param(300_000, marks=pytest.mark.beyond_sample)]
 )
@@ -129,6 +131,7 @@ def test_clients_that_know_only_the_cut_off_node_find_the_leader(
             client.result()
 
 
+@pytest.mark.real
 async def test_kafkajs_gets_only_the_other_brokers_and_no_error(cut_off: URL) -> None:
     async def without_this_node() -> dict[str, Any] | None:
         async with kafka((cut_off.host, cut_off.port)) as end:
@@ -142,6 +145,7 @@ async def test_kafkajs_gets_only_the_other_brokers_and_no_error(cut_off: URL) ->
     assert (one(listed["topics"])["error"], one(listed["topics"])["leader"]) == (0, -1)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_member", [False, True])
 async def test_kafkajs_consumer_gets_a_leader_to_fetch_from(cut_off: URL, is_member: bool) -> None:
     """Without one it would idle until its metadata expires, five minutes later."""
@@ -190,6 +194,7 @@ async def test_queued_requests_share_the_wait_for_a_leader(
     assert {response["controller"] for response in responses[::2]} == {-1}
 
 
+@pytest.mark.real
 async def test_lost_majority_closes_connections_only_if_its_hosts_are_silent(
     tmp_path: Path,
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 from cute_logger.testing import CuteCluster
 from support.tar import extract
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 SOURCE = "kafka-python==3.0.12"
 BROKER = "3.8"

@@ -41,6 +41,7 @@ def write_and_dump(address: str) -> bytes:
     return subprocess.check_output(command, timeout=DEADLINE_S)
 
 
+@pytest.mark.real
 @needs_programs("kcat")
 async def test_dump_is_imported_unchanged_and_once(node: Any) -> None:
     address = ":".join(map(str, node.config.http))

@@ -234,6 +234,7 @@ async def test_late_end_is_refused_after_its_producer_was_evicted(node, connect,
     assert await values(node) == ["a"]
 
 
+@pytest.mark.real
 async def test_librdkafka_continues_after_its_connection_is_refused(node):
     await node.create("orders")
     await node.create("in")

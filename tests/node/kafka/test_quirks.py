@@ -27,6 +27,7 @@ KARAFKA = {"client.software.name": "karafka", "client.software.version": "v2.5-l
 RENAMED = {"client.software.name": "Warehouse", "client.software.version": "1", "client.id": "shop"}
 
 
+@pytest.mark.real
 async def test_installed_libraries_get_their_rows(node: Any, monkeypatch: Any) -> None:
     await node.create("s")
     address, found = ":".join(map(str, node.config.http)), {}
@@ -67,6 +68,7 @@ def test_unnamed_library_is_recognized_by_versions(
     assert quirks_of(software_of(api_versions, {}), "shop", name, version) == expected
 
 
+@pytest.mark.real
 async def test_renamed_librdkafka_is_recognized_in_a_transaction(
     node: Any, monkeypatch: Any
 ) -> None:
@@ -107,6 +109,7 @@ def queued_behind(call: Any) -> list[str]:
     return names
 
 
+@pytest.mark.real
 async def test_renamed_librdkafka_reads_once_if_a_fetch_crosses_an_election(
     cluster: list[Any], monkeypatch: Any
 ) -> None:

@@ -193,6 +193,7 @@ async def test_pattern_excludes_only_system_topics(node: Any) -> None:
         assert await consumer.topics() == {"_schemas"}
 
 
+@pytest.mark.real
 async def test_settings_accept_kafka_values(node: Any) -> None:
     admin = AdminClient({"bootstrap.servers": ":".join(map(str, node.config.http))})
 

@@ -26,6 +26,7 @@ async def address(node: Any) -> str:
     return ":".join(map(str, node.config.http))
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("renamed", ["client.id", "client.software.name"])
 async def test_librdkafka_reports_no_offsets(address: str, renamed: str) -> None:
     offsets = []

@@ -32,6 +32,7 @@ for line in sys.stdin:
 """A transactional producer. It runs in a separate process, the only way to end a hung call."""
 
 
+@pytest.mark.real
 async def test_confluent_kafka_commits_offsets_after_it_lost_all_connections(node: Any) -> None:
     await node.create("orders")
     at, pipe = "{}:{}".format(*node.config.http), asyncio.subprocess.PIPE

@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 
+from cute_logger.common.tls import handshakes
 from cute_logger.common.tls.protocol import RECORD_BYTES
 from cute_logger.common.units import KiB, MiB
 from cute_logger.node.requests import metered_transport
@@ -21,8 +22,9 @@ from cute_logger.node.requests.gathered_writes import BYTES_MAX, PARTS_MAX, send
 from cute_logger.node.requests.metered_transport import _STEP_BYTES, PAUSE_BYTES, PIECE_BYTES
 from support.extent import extent
 from support.metered_link import Link, linked
+from support.patience import relax
 from support.seeds import SEED, seeds
-from support.waiting import until
+from support.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.interpreter, pytest.mark.seeded]
 
@@ -33,7 +35,8 @@ only_tls = pytest.mark.parametrize("link", ["TLS"], indirect=True)
 
 
 @pytest.fixture(params=["plain", "TLS"])
-async def link(request, tmp_path, caplog) -> AsyncIterator[Link]:
+async def link(request, tmp_path, caplog, monkeypatch) -> AsyncIterator[Link]:
+    relax(monkeypatch, handshakes, CLOSING_S=DEADLINE_S)  # it would drop what is still unsent
     async with linked(tmp_path, is_tls=request.param == "TLS") as link:
         yield link
     assert not caplog.get_records("call")

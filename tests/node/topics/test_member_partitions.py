@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 ASSIGNMENT = struct.pack(">hih6siii", 3, 1, 6, b"orders", 2, 10, 2)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 async def test_members_have_their_partitions_before_any_commit(node, log, shell, protocol) -> None:
     partitions = [*(await log.create_stream("orders", partitions=3)).partitions]

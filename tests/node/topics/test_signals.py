@@ -11,7 +11,7 @@ import pytest
 from support.command import start_cute
 from support.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 async def test_tail_follows_added_partitions_from_their_start(node, log) -> None:

@@ -184,7 +184,9 @@ def _command(*arguments: str) -> str:
 
 
 def _server_environment() -> dict[str, str]:
-    kept = {name: text for name, text in os.environ.items() if not name.startswith(SESSION_VARIABLES)}
+    kept = {
+        name: text for name, text in os.environ.items() if not name.startswith(SESSION_VARIABLES)
+    }
     paths = filter(None, [str(TESTS), os.environ.get("PYTHONPATH")])
     return kept | {
         VARIABLE: "1",

@@ -124,7 +124,10 @@ def pytest_timeout_cancel_timer() -> bool:
 def _collect_garbage() -> list[str]:
     """Return the errors and warnings of finalizers, which would otherwise fail a later test."""
     errors = []
-    hook, sys.unraisablehook = sys.unraisablehook, lambda error: errors.append(repr(error.exc_value))
+    hook, sys.unraisablehook = (
+        sys.unraisablehook,
+        lambda error: errors.append(repr(error.exc_value)),
+    )
     with warnings.catch_warnings(action="error"):
         gc.collect()
     sys.unraisablehook = hook

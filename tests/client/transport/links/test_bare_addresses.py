@@ -144,6 +144,7 @@ async def listener(
         yield address, first_bytes
 
 
+@pytest.mark.real
 async def test_log_handler_connects_by_tls(listener: tuple[str, list[bytes]]) -> None:
     address, first_bytes = listener
     with closing(LogHandler(address, "logs")) as handler, pytest.raises(ClusterUnreachable):
@@ -151,6 +152,7 @@ async def test_log_handler_connects_by_tls(listener: tuple[str, list[bytes]]) ->
     assert {*first_bytes} == {TLS_HANDSHAKE}
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("words", [("stream", "ls"), ("doctor",), ("cluster", "status")])
 async def test_command_connects_by_tls(
     listener: tuple[str, list[bytes]], monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]

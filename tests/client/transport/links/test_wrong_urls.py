@@ -63,6 +63,7 @@ async def test_client_skips_a_non_http_server(node: ScriptedNode) -> None:
         await check_it_is_no_hindrance(wrong, node)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("wrong", ["http://no-such-name.invalid:1", "localhost:9", "https://{}"])
 async def test_client_skips_an_address_without_a_listener(wrong: str, node: ScriptedNode) -> None:
     await check_it_is_no_hindrance(wrong.format(node.url.removeprefix("http://")), node)

@@ -161,6 +161,7 @@ async def test_diagnosis_slows_down_only_while_all_its_probes_time_out(
     assert probed_at == [0, 0.5, 2.0, 60, 60.5]
 
 
+@pytest.mark.real
 async def test_only_a_patient_probe_outlasts_the_limit_of_a_handshake(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

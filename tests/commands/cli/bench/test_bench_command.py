@@ -9,7 +9,7 @@ import pytest
 from cute_logger.client import AsyncClient
 from support.command import cute
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 async def test_a_cluster_is_measured_and_left_as_it_was(url: str) -> None:

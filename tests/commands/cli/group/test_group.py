@@ -21,6 +21,7 @@ from support.dead_letters import fail_jobs
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real
 @pytest.mark.quick
 async def test_offsets_are_set_shown_and_removed(url: str) -> None:
     server = ("--server", url)
@@ -46,6 +47,7 @@ async def test_offsets_are_set_shown_and_removed(url: str) -> None:
     assert (await cute_here("group", "info", "g", *server)).code == 1
 
 
+@pytest.mark.real
 @pytest.mark.quick
 async def test_unused_groups_are_removed_together(url: str) -> None:
     async with AsyncClient([url]) as log:
@@ -66,6 +68,7 @@ async def test_unused_groups_are_removed_together(url: str) -> None:
         assert (await cute_here("group", "rm", "g", "--idle", "soon", *server)).code == 2
 
 
+@pytest.mark.real
 async def test_group_with_an_open_job_in_any_partition_is_not_idle(client, shell) -> None:
     await client.create_stream("mails", partitions=2)
     await client.produce("mails", "now")
@@ -97,6 +100,7 @@ async def test_group_with_an_open_job_in_any_partition_is_not_idle(client, shell
     assert (await shell("group rm mail*")).stdout == b"1 groups deleted\n"
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("log_start", "kept"), [(2, ["mailers"]), (3, [])])
 async def test_removed_jobs_keep_a_group_only_while_a_finished_one_would_run_again(
     client, shell, log_start: int, kept: list[str]
@@ -114,6 +118,7 @@ async def test_removed_jobs_keep_a_group_only_while_a_finished_one_would_run_aga
     assert (done.code, [group.name for group in await client.groups()]) == (0, kept)
 
 
+@pytest.mark.real
 @pytest.mark.quick
 async def test_concurrently_removed_groups_are_not_an_error(url: str, monkeypatch) -> None:
     listed = GroupCalls.groups
@@ -132,6 +137,7 @@ async def test_concurrently_removed_groups_are_not_an_error(url: str, monkeypatc
         assert (done.code, done.stdout) == (0, b"1 groups deleted\n"), done.stderr
 
 
+@pytest.mark.real
 async def test_in_flight_jobs_are_shown(url: str) -> None:
     async with AsyncClient([url]) as log:
         server = ("--server", url)
@@ -153,6 +159,7 @@ class Terminal(io.TextIOWrapper):
         return True
 
 
+@pytest.mark.real
 async def test_waiting_time_and_losses_are_shown_but_not_piped(url: str, monkeypatch) -> None:
     server = ("--server", url)
     async with AsyncClient([url]) as log:
@@ -177,6 +184,7 @@ async def test_waiting_time_and_losses_are_shown_but_not_piped(url: str, monkeyp
     assert "group g has lost records of s" in shown.stderr
 
 
+@pytest.mark.real
 async def test_dead_letters_are_sent_again(url: str) -> None:
     async with AsyncClient([url]) as log:
         server = ("--server", url)
@@ -201,6 +209,7 @@ async def test_dead_letters_are_sent_again(url: str) -> None:
         assert "such as s.dead" in mistaken.stderr
 
 
+@pytest.mark.real
 async def test_commands_given_the_queue_point_to_its_dead_letters(url: str) -> None:
     async with AsyncClient([url]) as log:
         await fail_jobs(log, "job", stream="deadlines", dead="deadlines.dead")
@@ -219,6 +228,7 @@ async def test_commands_given_the_queue_point_to_its_dead_letters(url: str) -> N
         assert (done.code, "such as deadlines.dead" in done.stderr) == (code, True), (words, done)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("call", ["group_notes", "groups_on_patterns"])
 async def test_doctor_reports_unchecked_groups(url, monkeypatch, call) -> None:
     async def fail(*_: object) -> None:
@@ -239,6 +249,7 @@ async def test_missing_or_invalid_arguments_are_usage_errors() -> None:
         assert (await cute_here("group", *arguments)).code == 2
 
 
+@pytest.mark.real
 async def test_show_describes_groups_without_workers(url: str, caplog) -> None:
     async with AsyncClient([url]) as log:
         await log.create_stream("shown-events", partitions=2)
@@ -260,6 +271,7 @@ async def test_show_describes_groups_without_workers(url: str, caplog) -> None:
     }
 
 
+@pytest.mark.real
 async def test_pattern_group_that_lost_records_is_reported(url: str) -> None:
     async with AsyncClient([url]) as log:
         await log.create_stream("cv-1")
@@ -284,6 +296,7 @@ async def test_pattern_group_that_lost_records_is_reported(url: str) -> None:
         assert b"lost records" not in (await cute_here("doctor", "--server", url)).stdout
 
 
+@pytest.mark.real
 async def test_pattern_group_has_a_gap_only_if_its_consumer_gets_one(url: str) -> None:
     async with AsyncClient([url]) as log:
         for name in ("cv-1", "cv-old", "other"):

@@ -39,6 +39,7 @@ async def offsets(log: AsyncClient, name: str = "g") -> dict[str, int | None]:
     return {each.stream: each.offset for each in (await log.group(name)).streams}
 
 
+@pytest.mark.real
 async def test_whole_group_moves_as_previewed(log, group) -> None:
     preview = await group("commit", "g", "-1h", "--all", "--dry-run")
     assert preview.stdout == b"g\tclicks@0\t3\t1\t2\ng\tclicks@1\t2\t1\t2\ng\tstock\t1\t1\t2\n"
@@ -49,6 +50,7 @@ async def test_whole_group_moves_as_previewed(log, group) -> None:
     assert await offsets(log) == dict.fromkeys(BEFORE, 1)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("position", ["latest", "2999-01-01T00:00:00Z"])
 async def test_named_stream_covers_partitions_without_a_commit(log, group, position) -> None:
     preview = await group("commit", "g", "clicks", position, "--all", "--dry-run")
@@ -57,6 +59,7 @@ async def test_named_stream_covers_partitions_without_a_commit(log, group, posit
     assert await offsets(log) == {"clicks@0": 3, "clicks@1": 3, "clicks@2": 0, "stock": 1}
 
 
+@pytest.mark.real
 async def test_positions_on_patterns_and_in_trimmed_streams_move_too(log, group) -> None:
     await log.commit_offset("g", "@clicks,stock", 0)
     await log.trim("stock", 1)
@@ -67,6 +70,7 @@ async def test_positions_on_patterns_and_in_trimmed_streams_move_too(log, group)
     assert await offsets(log) == {"@clicks,stock": 0, "clicks@0": 0, "clicks@1": 0, "stock": 1}
 
 
+@pytest.mark.real
 async def test_one_lease_or_job_prevents_every_commit(log, group) -> None:
     lease = await log.lease("g", "stock", member="reader")
     preview = await group("commit", "g", "earliest", "--all", "--dry-run")
@@ -82,6 +86,7 @@ async def test_one_lease_or_job_prevents_every_commit(log, group) -> None:
         assert (await group("commit", "g", "clicks", "earliest", "--all")).code == 0
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("error", "code", "text"), [(LeaseLost, 1, "was not"), (OutcomeUnknown, 3, "may not have been")]
 )
@@ -108,6 +113,7 @@ async def test_outage_ends_a_change_of_many_streams() -> None:
     assert len(outcome.unknown) + len(outcome.failed) == 1000
 
 
+@pytest.mark.real
 async def test_plan_does_not_apply_to_a_recreated_stream(log) -> None:
     plan = await plan_move_to_time(log, "g", None, 0)
     await log.delete_stream("stock")
@@ -115,6 +121,7 @@ async def test_plan_does_not_apply_to_a_recreated_stream(log) -> None:
     assert [*(await apply_move(log, plan)).failed] == ["stock"]
 
 
+@pytest.mark.real
 async def test_misspelt_group_is_reported(log, group) -> None:
     assert (await group("commit", "h", "latest", "--all")).code == 1
     assert "would create" in (await group("commit", "h", "stock", "1", "--dry-run")).stderr
@@ -123,6 +130,7 @@ async def test_misspelt_group_is_reported(log, group) -> None:
     assert "new group i" in (await group("commit", "i", "stock", "latest", "--all")).stderr
 
 
+@pytest.mark.real
 async def test_commit_reports_that_its_check_timed_out(log, group, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.commands.admin.calls.ADVISORY_S", 0)
     done = await group("commit", "g", "stock", "latest")
@@ -130,12 +138,14 @@ async def test_commit_reports_that_its_check_timed_out(log, group, monkeypatch) 
     assert await offsets(log) == BEFORE | {"stock": 3}
 
 
+@pytest.mark.real
 async def test_commit_in_the_first_partition_moves_only_that(log, group) -> None:
     for position in "0", "earliest":
         assert (await group("commit", "g", "clicks@0", position)).stderr == ""
         assert await offsets(log) == BEFORE | {"clicks@0": 0}
 
 
+@pytest.mark.real
 async def test_invalid_moves_change_nothing(log, group) -> None:
     for words in ("clicks 1", "-1", "clicks", "clicks@1 latest", "latest --lease 1"):
         assert (await group("commit", "g", *words.split(), "--all")).code == 2, words
@@ -143,6 +153,7 @@ async def test_invalid_moves_change_nothing(log, group) -> None:
     assert await offsets(log) == BEFORE
 
 
+@pytest.mark.real
 async def test_removal_has_a_preview(log, group) -> None:
     await log.lease("g2", "stock")
     preview = await group("rm", "g*", "--dry-run")

@@ -8,7 +8,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, InvalidRequest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ from support.waiting import until
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 async def test_running_kafka_consumer_prevents_a_move(node, protocol: str) -> None:
     url = node.config.http_url
@@ -82,6 +83,7 @@ async def test_only_a_terminal_shows_the_defaults(node, capsys, monkeypatch) -> 
     assert "compact (default: delete)" in marked
 
 
+@pytest.mark.real
 def test_plan_includes_what_a_follower_has_not_applied(cute_cluster) -> None:
     async def planned_records() -> int:
         async with AsyncClient(cute_cluster.urls, read_from="followers") as stale:
@@ -95,6 +97,7 @@ def test_plan_includes_what_a_follower_has_not_applied(cute_cluster) -> None:
     assert asyncio.run(planned_records()) == 2
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("arguments", ["* --dry-run", "* --yes", "new --dry-run"])
 def test_group_removal_sees_what_a_follower_has_not_applied(cute_cluster, arguments: str) -> None:
     writer = cute_cluster.client(read_from="leader")

@@ -14,6 +14,8 @@ from cute_logger.replication.errors import NotReady
 from support.command import start_cute
 from support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.real
+
 
 async def test_command_says_why_it_retries(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     refusal = NotReady("a member does not support this yet", reason="feature_level")

@@ -5,9 +5,13 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
+import pytest
+
 from cute_logger.replication.config import address_text
 from support.command import cute
 from support.waiting import until
+
+pytestmark = pytest.mark.real
 
 ADVICE = "list all members in its `cluster`, set `join = true` (--join), and restart it"
 

@@ -101,6 +101,7 @@ async def test_import_reads_files_in_common_editor_formats(node: Node) -> None:
     assert found == [(b"c7", b"two apples"), (b"c8", b"a pear")]
 
 
+@pytest.mark.real
 async def test_late_error_reports_what_was_imported_and_how_to_resume(node: Node) -> None:
     lines = [b'{"value": "%d"}\n' % number for number in range(1500)]
     await node.create("copy")
@@ -117,6 +118,7 @@ async def test_late_error_reports_what_was_imported_and_how_to_resume(node: Node
     }
 
 
+@pytest.mark.real
 async def test_a_record_goes_out_while_the_input_stays_open(node: Node) -> None:
     async with AsyncClient([node.config.http_url]) as client:
         await client.create_stream("copy")
@@ -145,6 +147,7 @@ async def test_repeated_import_deduplicates_across_different_batch_boundaries(no
     assert values == [b"%d" % number for number in range(6)]
 
 
+@pytest.mark.real
 async def test_a_stopped_nodes_records_are_exported_also_from_its_log(node: Node) -> None:
     async with AsyncClient([node.config.http_url]) as client:
         await client.create_stream("orders")

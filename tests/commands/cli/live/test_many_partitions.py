@@ -101,6 +101,7 @@ async def test_read_prints_the_same_within_a_small_budget(node, log, monkeypatch
         assert max(held) <= 40_000  # one record beyond the budget
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("words", ["--from 0", "--from 0 --contains x", "--from 2023-01-01"])
 async def test_tail_catches_up_in_turns_and_then_follows(node, log, words) -> None:
     places = await fill(log, 20)

@@ -16,6 +16,8 @@ from cute_logger.commands.cli.reading.neighbors import NeighborReader, Source
 from support.command import cute_here
 from support.seeds import seeds
 
+pytestmark = pytest.mark.real
+
 COUNT = 6000
 ALL = Source("logs", None)
 Requests = list[tuple[ReadOptions, Page]]

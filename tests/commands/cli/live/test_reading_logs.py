@@ -75,6 +75,7 @@ def span(first: int, last: int) -> str:
     return " ".join(map(str, range(first, last + 1)))
 
 
+@pytest.mark.real
 async def test_the_manuals_four_commands_work_without_indexes(shell: Shell) -> None:
     done = await shell.run("read logs level=ERROR service!=mail --from -1h --format line")
     assert [each[24:] for each in done.stdout.decode().splitlines()] == [
@@ -244,6 +245,7 @@ def test_a_line_shows_a_patterns_stream_and_any_time() -> None:
     assert as_lines([record]).decode() == f"{2**62} ms [logs-eu] a\n"
 
 
+@pytest.mark.real
 async def test_a_terminal_gets_colors_and_bars_but_no_orders(shell: Shell, monkeypatch) -> None:
     monkeypatch.setenv("COLUMNS", "70")
     levels = [(0, "INFO")] * 1000 + [(0, "ERROR"), (2, "\x1b[2J"), (40, "INFO")]
@@ -345,6 +347,7 @@ async def test_tail_from_a_time_outlasts_an_outage_and_reports_a_gap(shell, monk
         await anext(tail_pages(shell.log, part, since, {}, "raise"))
 
 
+@pytest.mark.real
 async def test_commands_compare_numbers_and_exclude_a_text(shell: Shell) -> None:
     await shell.log.create_index("logs", "n", "value:/n")
     for command in ("read logs", "read 'log*'", "search logs", "search 'log*'"):
@@ -381,6 +384,7 @@ async def test_mistakes_with_comparisons_and_exclusions_are_explained(shell: She
         assert (done.code, said in " ".join(done.stderr.split())) == (code, True), done.stderr
 
 
+@pytest.mark.real
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not name stdout's file")
 @pytest.mark.parametrize(("command", "term"), [("count", "n>2000"), ("search", "n>=-0.5")])
 def test_comparison_that_the_shell_took_for_a_redirection(

@@ -10,7 +10,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import Finished, cute_here
 from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 async def test_node_with_unusable_certificate_files_is_named(tmp_path: Path) -> None:

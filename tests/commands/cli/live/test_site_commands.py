@@ -131,6 +131,7 @@ async def leading(config: NodeConfig) -> AsyncIterator[Node]:
         yield node
 
 
+@pytest.mark.real
 async def test_force_asks_tls_voters_over_http(tmp_path: Path) -> None:
     certified(tmp_path / "certs", "n1")
     config = node_config(tmp_path, **settings_of(tmp_path / "certs", "n1"))
@@ -151,6 +152,7 @@ async def test_force_asks_tls_voters_over_http(tmp_path: Path) -> None:
     assert done.code == 0, done.stderr
 
 
+@pytest.mark.real
 async def test_force_does_not_take_a_port_forwarder_for_a_voter(tmp_path: Path) -> None:
     """A forwarder accepts connections and closes them if the node behind it is gone."""
     config = node_config(tmp_path)

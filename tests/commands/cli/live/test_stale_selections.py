@@ -11,7 +11,7 @@ from cute_logger.commands.cli.group import rm as group_rm_command
 from cute_logger.commands.cli.stream import command as streams_command
 from support.command import Finished, cute_here
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)

@@ -11,6 +11,8 @@ from support.command import cute, cute_here
 from support.dead_letters import fail_jobs
 from support.terminal import seen
 
+pytestmark = pytest.mark.real
+
 RED = "\x1b[31mred\tone\nnext\u009b1m"
 SHOWN = r"\u001b[31mred\tone\nnext\u009b1m"
 

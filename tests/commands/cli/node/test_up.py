@@ -20,6 +20,7 @@ from support.up import free_port_range, running_up
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real
 async def test_up_prints_urls_and_one_ready_line_once_every_node_is_ready(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=3) as up, aiohttp.ClientSession() as http:
         for url in up.urls:
@@ -39,6 +40,7 @@ async def test_up_prints_urls_and_one_ready_line_once_every_node_is_ready(tmp_pa
             assert is_folder(node["data"])
 
 
+@pytest.mark.real
 async def test_signal_stops_all_nodes_and_data_survives_restart(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=3) as up:
         async with AsyncClient(up.urls) as log:
@@ -55,6 +57,7 @@ async def test_signal_stops_all_nodes_and_data_survives_restart(tmp_path: Path) 
         assert [node["id"] for node in again.ready["nodes"] if is_running(node["pid"])] == []
 
 
+@pytest.mark.real
 async def test_background_up_stops_on_sigint_from_a_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,6 +68,7 @@ async def test_background_up_stops_on_sigint_from_a_script(
         assert await up.stop(signal.SIGINT) == 0
 
 
+@pytest.mark.real
 async def test_killed_node_is_reported_and_the_others_keep_running(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=3) as up:
         leader = up.node(up.ready["leader"])
@@ -87,6 +91,7 @@ async def test_killed_node_is_reported_and_the_others_keep_running(tmp_path: Pat
             await again.communicate()
 
 
+@pytest.mark.real
 async def test_non_member_node_is_reported(tmp_path: Path) -> None:
     """With more nodes than the data has members,
     the cluster serves and reports why it is not ready."""
@@ -102,6 +107,7 @@ async def test_non_member_node_is_reported(tmp_path: Path) -> None:
             assert json.loads(await up.process.stdout.readline())["ready"] is True
 
 
+@pytest.mark.real
 async def test_too_few_nodes_for_the_data_are_reported(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=2):
         pass
@@ -136,6 +142,7 @@ async def test_node_refused_by_its_peers_is_detected_as_stuck(
     assert not (await local_cluster.readiness_of(nodes)).is_stuck
 
 
+@pytest.mark.real
 async def test_leadership_can_be_transferred(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=3) as up:
         other = next(n["id"] for n in up.ready["nodes"] if n["id"] != up.ready["leader"])

@@ -13,7 +13,7 @@ from cute_logger.commands.local_cluster import NodeLayout, start_node
 from support.command import cute, start_cute
 from support.ports import free_ports
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 def test_a_port_in_use_is_named_with_its_option(tmp_path: Path) -> None:

@@ -86,6 +86,7 @@ def test_only_numbers_that_would_be_rounded_become_text() -> None:
         assert FOR_SPREADSHEETS.number(number) == f'"\'{number}"'
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("command", ["export", "read"])
 async def test_field_of_the_last_record_gets_a_column(client, shell, command: str) -> None:
     values = '{"a": -5, "b": "x"}', '{"b": "", "a": null}', '{"c": [1, {"d": 2}], "e": true}'
@@ -99,6 +100,7 @@ async def test_field_of_the_last_record_gets_a_column(client, shell, command: st
     assert (await shell(f"{command} s --csv")).stdout.startswith(codecs.BOM_UTF8 + b'"offset"')
 
 
+@pytest.mark.real
 async def test_values_without_fields_have_columns_of_their_own(client, shell) -> None:
     texts = ["text", "[1]", "7", "{}", '{"a": 1', '{"a": 1, "a": "b:c"}', '{"a": "\\ud800"}']
     texts.append('{"a":' * 20_000 + "1" + "}" * 19_999)
@@ -113,6 +115,7 @@ async def test_values_without_fields_have_columns_of_their_own(client, shell) ->
     assert filled(await shell("export s --csv"))[-1]["key_b64"] == "'+w=="
 
 
+@pytest.mark.real
 async def test_headers_and_append_times_have_columns(client, shell) -> None:
     repeated = Record("v", header_list=[("hop", "a"), ("hop", b"\xff")])
     await write(client, Record("v", headers={"shop": "é"}), repeated)
@@ -124,6 +127,7 @@ async def test_headers_and_append_times_have_columns(client, shell) -> None:
     assert [row["append_time"] for row in rows] == [row["time"] for row in rows]
 
 
+@pytest.mark.real
 async def test_field_never_takes_the_title_of_another_column(client, shell) -> None:
     names = ["key", "Offset", "value.key", "tombstone", "", " time", "value. time", "value.a"]
     await write(client, Record(json.dumps({name: f"<{name}>" for name in names}), "k"))
@@ -133,6 +137,7 @@ async def test_field_never_takes_the_title_of_another_column(client, shell) -> N
     }
 
 
+@pytest.mark.real
 async def test_named_fields_come_in_their_order(client, shell) -> None:
     await write(client, '{"a": 1, "b,c": 2, "d": 3, "key": 4}', "text", Record(None, "k"))
     done = await shell("""export s --csv --fields '"b,c", a' --fields typo,key,a""")
@@ -145,6 +150,7 @@ async def test_named_fields_come_in_their_order(client, shell) -> None:
     assert done.stderr == 'cute: no record has the top-level field "typo"\n'
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("command", ["export", "read"])
 async def test_rows_of_several_partitions_name_theirs(client, shell, command: str) -> None:
     await client.create_stream("t", partitions=2)
@@ -160,6 +166,7 @@ async def test_rows_of_several_partitions_name_theirs(client, shell, command: st
         assert [row.get("stream") for row in rows] == names
 
 
+@pytest.mark.real
 async def test_filters_and_ranges_select_rows_and_columns(client, shell) -> None:
     await write(client, *(json.dumps({"n": number, f"f{number}": 1}) for number in range(9)))
     for words, numbers in {
@@ -175,6 +182,7 @@ async def test_filters_and_ranges_select_rows_and_columns(client, shell) -> None
         assert all([*row][4:] == [f"f{number}" for number in numbers] for row in rows)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -191,6 +199,7 @@ async def test_wrong_options_are_refused(shell, words: str, message: str) -> Non
     assert (done.code, message in done.stderr) == (2, True), done.stderr
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("limit", ["FIELDS_MAX", "NAMES_CHARS_MAX"])
 async def test_too_many_fields_are_refused(client, shell, monkeypatch, limit: str) -> None:
     monkeypatch.setattr(csv_table, limit, 2)
@@ -201,6 +210,7 @@ async def test_too_many_fields_are_refused(client, shell, monkeypatch, limit: st
     assert filled(await shell("export s --csv --fields c")) == [{}, {"c": "3"}]
 
 
+@pytest.mark.real
 async def test_limits_of_a_spreadsheet_are_reported(client, shell, monkeypatch) -> None:
     monkeypatch.setattr(csv_table, "SHEET_ROWS_MAX", 2)
     await write(client, "x" * 32_767, "x" * 32_768)
@@ -211,6 +221,7 @@ async def test_limits_of_a_spreadsheet_are_reported(client, shell, monkeypatch) 
     assert cells.endswith("rows with a longer one: 1")
 
 
+@pytest.mark.real
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this kernel has no /dev/full")
 async def test_full_temporary_folder_is_reported(client, shell, monkeypatch) -> None:
     await write(client, "v")
@@ -223,6 +234,7 @@ async def test_full_temporary_folder_is_reported(client, shell, monkeypatch) -> 
     assert f"{tempfile.gettempdir()}: No space left on device. Set TMPDIR" in done.stderr
 
 
+@pytest.mark.real
 def test_rows_are_not_kept_in_memory() -> None:
     tracemalloc.start()
     try:
@@ -260,6 +272,7 @@ def in_gnumeric(done: Finished, folder: Path) -> dict[tuple[int, int], str | flo
     }
 
 
+@pytest.mark.real
 @needs_programs("ssconvert")
 async def test_text_does_not_change_the_numbers_of_its_column(client, shell, tmp_path) -> None:
     """Gnumeric guesses each column's decimal separator."""
@@ -270,6 +283,7 @@ async def test_text_does_not_change_the_numbers_of_its_column(client, shell, tmp
     assert columns == [(1.234, text) for text in texts.values()]
 
 
+@pytest.mark.real
 @needs_programs("ssconvert")
 async def test_field_name_cannot_choose_the_separator(client, shell, tmp_path: Path) -> None:
     await write(client, json.dumps({'a\n";=1+1;': "b;=1+1;", "c\r": 1}))
@@ -277,6 +291,7 @@ async def test_field_name_cannot_choose_the_separator(client, shell, tmp_path: P
     assert [sheet[0, 3], sheet[1, 3], sheet[0, 4]] == ['a\\u000a";=1+1;', "b;=1+1;", "c\\u000d"]
 
 
+@pytest.mark.real
 @needs_programs("ssconvert")
 async def test_gnumeric_shows_each_cell_as_it_was_written(client, shell, tmp_path: Path) -> None:
     written = await write_awkward_cells(client)
@@ -291,6 +306,7 @@ async def test_gnumeric_shows_each_cell_as_it_was_written(client, shell, tmp_pat
     assert [sheet[row + 1, 0] for row in range(len(written))] == [*range(len(written))]
 
 
+@pytest.mark.real
 async def test_duckdb_reads_raw_values_unchanged(client, shell, tmp_path: Path) -> None:
     written = await write_awkward_cells(client)
     (tmp_path / "s.csv").write_bytes((await shell("export s --csv --raw")).stdout)

@@ -93,6 +93,7 @@ def test_table_agrees_with_a_dict(monkeypatch, seed: int, count: int) -> None:
             assert [*map(repr, found)] == [*map(repr, expected)]
 
 
+@pytest.mark.real
 def test_records_are_not_kept_in_memory(monkeypatch) -> None:
     monkeypatch.setattr(newest_records, "WINDOW_BYTES", 200_000)
     monkeypatch.setattr(newest_records, "CHUNK_BYTES", 50_000)
@@ -110,6 +111,7 @@ def test_records_are_not_kept_in_memory(monkeypatch) -> None:
     assert (count, peak < 1_000_000) == (20_000, True), peak
 
 
+@pytest.mark.real
 async def test_compaction_changes_nothing(client, shell) -> None:
     await client.create_stream("s", COMPACTED)
     written = [("a", "1"), ("b", "2"), ("c", "3"), ("a", None), ("c", None), ("b", ""), ("c", "4")]
@@ -121,6 +123,7 @@ async def test_compaction_changes_nothing(client, shell) -> None:
     assert (await shell("read s --current --json")).stdout == expected
 
 
+@pytest.mark.real
 async def test_newest_is_the_last_commit_in_any_partition(client, shell, values) -> None:
     await client.create_stream("t", partitions=3)
     await client.produce("t@2", [Record("old", key, timestamp=NOON + 9) for key in "abc"])
@@ -138,6 +141,7 @@ async def test_newest_is_the_last_commit_in_any_partition(client, shell, values)
     assert [row.split(",")[::3] for row in rows] == [['"t@0"', '"a"'], ['"t@1"', '"c"']]
 
 
+@pytest.mark.real
 async def test_filters_never_revive_an_older_value(client, shell, monkeypatch) -> None:
     monkeypatch.setattr(newest_records, "WINDOW_BYTES", 1)
     await client.create_stream("s")
@@ -173,12 +177,14 @@ async def test_filters_never_revive_an_older_value(client, shell, monkeypatch) -
         assert [json.loads(line)["offset"] for line in done.stdout.splitlines()] == offsets, words
 
 
+@pytest.mark.real
 async def test_records_without_a_key_are_counted(client, shell) -> None:
     await client.produce("s", ["a", "b", Record("c", "")], create=True)
     done = await shell("read s --current")
     assert (done.stdout, "2 records have no key" in done.stderr) == (b"c\n", True)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [
@@ -197,6 +203,7 @@ async def test_refusals(client, shell, words: str, code: int, message: str) -> N
     assert (done.code, done.stdout, message in done.stderr) == (code, b"", True), done.stderr
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("name", ["t", "t@0", "plain"])
 async def test_trimmed_keys_are_refused_or_replayed(client, shell, values, tmp_path, name) -> None:
     topic = name.partition("@")[0]
@@ -211,6 +218,7 @@ async def test_trimmed_keys_are_refused_or_replayed(client, shell, values, tmp_p
         assert (done.code, done.stdout, "were removed" in done.stderr) == (1, b"", True)
 
 
+@pytest.mark.real
 async def test_full_temporary_folder_is_reported(client, shell, monkeypatch) -> None:
     schema = newest_records._SCHEMA + "PRAGMA max_page_count = 4;"
     monkeypatch.setattr(newest_records, "_SCHEMA", schema)
@@ -220,6 +228,7 @@ async def test_full_temporary_folder_is_reported(client, shell, monkeypatch) -> 
     assert "disk is full. Set TMPDIR" in done.stderr
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("key", [None, "k"])
 async def test_compaction_during_the_read_hides_no_key(client, monkeypatch, key) -> None:
     """In two rounds, the key is replaced and compacted away before the reader gets to it."""
@@ -243,6 +252,7 @@ async def test_compaction_during_the_read_hides_no_key(client, monkeypatch, key)
     assert found == [b"2"]
 
 
+@pytest.mark.real
 async def test_steady_writer_does_not_hold_up_the_read(client) -> None:
     await client.create_stream("s", {"cleanup.policy": "compact"}, partitions=2)
     await client.produce("s@1", "0", key="k")

@@ -34,6 +34,7 @@ async def test_dropped_value_gets_one_note(words: str, note: str | None) -> None
     assert "secret" not in done.stderr
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "words",
     [
@@ -48,6 +49,7 @@ async def test_repeated_selection_is_refused(url: str, words: str) -> None:
     assert (done.code, "expected once, got 2 times" in done.stderr) == (2, True)
 
 
+@pytest.mark.real
 async def test_last_value_of_other_options_wins(client: AsyncClient, url: str) -> None:
     await client.produce("s", [*"ab"], create=True)
     done = await cute_here("read", "s", "--max=2", "--max=1", "--server", url)

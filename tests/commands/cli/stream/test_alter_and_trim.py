@@ -11,6 +11,7 @@ from support.command import cute_here
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real
 async def test_a_stream_is_altered_and_trimmed(url: str) -> None:
     server = ("--server", url)
     await cute_here("stream", "create", "s", "--config", "max.message.bytes=64KiB", *server)

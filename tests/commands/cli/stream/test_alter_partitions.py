@@ -16,7 +16,7 @@ from cute_logger.commands.cli.shared import changes
 from support.terminal import seen
 from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 async def count(client: AsyncClient) -> int:

@@ -11,6 +11,7 @@ from support.command import cute_here
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real
 async def test_records_are_found_by_value_and_key(url: str) -> None:
     server = ("--server", url)
     await cute_here("stream", "create", "s", *server)
@@ -41,6 +42,7 @@ async def test_records_are_found_by_value_and_key(url: str) -> None:
     assert (await cute_here("search", "s", "n", "--eq", "3", *server)).code == 1
 
 
+@pytest.mark.real
 async def test_text_search_is_literal(url: str) -> None:
     server = ("--server", url)
     names = ["ann", '"ann"', ' "ann"', "1e999", "ü\\"]
@@ -56,6 +58,7 @@ async def test_text_search_is_literal(url: str) -> None:
             assert json.loads((await cute_here(*search, *terms)).stdout) == {"n": '"ann"'}
 
 
+@pytest.mark.real
 async def test_records_are_found_by_query_and_time(url: str) -> None:
     server = ("--server", url)
     lines = [

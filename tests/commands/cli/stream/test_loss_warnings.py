@@ -12,7 +12,7 @@ import pytest
 from cute_logger.client import AsyncClient, Forbidden, OutcomeUnknown, Record
 from cute_logger.client.transport.caller import ClusterCaller
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 @pytest.fixture

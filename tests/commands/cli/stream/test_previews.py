@@ -24,7 +24,11 @@ from support.mixed_workload import (  # noqa: F401
 )
 from support.seeds import seeds
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("seed", seeds(extent(1, 10)))]
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.slow,
+    pytest.mark.parametrize("seed", seeds(extent(1, 10))),
+]
 
 # ruff: noqa: F811
 

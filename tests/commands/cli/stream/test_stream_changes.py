@@ -17,7 +17,7 @@ from cute_logger.commands.cli.shared import changes
 from cute_logger.commands.cli.stream import command as streams_command
 from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 HOUR_MS = 3_600_000
 

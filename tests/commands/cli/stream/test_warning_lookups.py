@@ -12,7 +12,7 @@ from cute_logger.commands.admin import calls, losses
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 async def test_plain_forms_fit_a_byte_quota_beside_many_positions(tmp_path: Path) -> None:

@@ -68,6 +68,7 @@ def test_two_columns_that_differ_only_in_case_are_refused() -> None:
         FieldExtractor("id", None, is_rows=True).record_of(b'{"ID": 1, "Id": 2}', 1)
 
 
+@pytest.mark.real
 async def test_import_hint_suggests_key_and_time_fields(url: str) -> None:
     saved = b"id;at\r\nc7;2026-01-31 13:00\r\n;\r\n"
     async with AsyncClient(url) as log:
@@ -198,6 +199,7 @@ def test_orders_that_are_never_inferred_can_be_given() -> None:
     assert days_of("10.15.30", date_order="mdy") == ["2030-10-15"]
 
 
+@pytest.mark.real
 async def test_date_order_lets_a_refused_table_in(url: str) -> None:
     table = b"id,at\nc7,1/2/2026 1:00 PM\nc8,1/31/2026 1:00 PM\n"
     command = "produce", "s", "--create", "--rows", "--server", url

@@ -16,6 +16,7 @@ from support.scripted_node import Plays, ScriptedNode
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real
 async def test_every_line_is_a_record(node: ScriptedNode) -> None:
     done = await cute("produce", "s", "--server", node.url, stdin=b"a\r\n\n\xff\x00\nlast")
     assert node.values == [b"a\r", b"", b"\xff\x00", b"last"]
@@ -113,6 +114,7 @@ async def test_csv_input_suggests_the_rows_flag_which_parses_it(
     ]
 
 
+@pytest.mark.real
 async def test_compressed_input_is_refused_with_the_command_to_decompress_it(
     node: ScriptedNode, tmp_path: Path
 ) -> None:
@@ -168,11 +170,13 @@ async def test_an_idempotency_key_appends_once(node: ScriptedNode) -> None:
     assert node.values == [b"a", b"b"]
 
 
+@pytest.mark.real
 async def test_empty_input_produces_no_records(node: ScriptedNode) -> None:
     done = await cute("produce", "s", "--server", node.url)
     assert (done.code, done.stdout) == (0, b"count=0 first_offset=- last_offset=-\n")
 
 
+@pytest.mark.real
 async def test_failure_reports_what_was_definitely_written(node: ScriptedNode) -> None:
     node.plays = [None, Plays.refuse(413, "record_too_large")]
     done = await cute("produce", "s", "--batch", "1", "--server", node.url, stdin=b"a\nb\n")
@@ -181,6 +185,7 @@ async def test_failure_reports_what_was_definitely_written(node: ScriptedNode) -
     assert "1 records acknowledged, up to offset 0; 1 refused" in done.stderr
 
 
+@pytest.mark.real
 async def test_without_stdin_there_are_no_lines(node: ScriptedNode) -> None:
     command = shlex.join([*CUTE, "produce", "s", "--server", node.url])
     process = await asyncio.create_subprocess_shell(f"{command} <&-", stdout=PIPE)

@@ -13,6 +13,7 @@ from cute_logger.commands.formats.detection import is_exported_record, is_multil
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.real
 async def test_key_is_deleted_twice(client, shell) -> None:
     await client.create_stream("flags", {"cleanup.policy": "compact"}, partitions=3)
     for _ in range(2):
@@ -23,6 +24,7 @@ async def test_key_is_deleted_twice(client, shell) -> None:
     assert [record.value for record in records] == [b"on", None] * 2
 
 
+@pytest.mark.real
 async def test_tombstone_that_leaves_values_in_place_has_notes(client, shell) -> None:
     await client.create_stream("s", partitions=3)
     done = await shell("produce s@0 --key k --tombstone --header why=gone --if-offset 0")
@@ -32,6 +34,7 @@ async def test_tombstone_that_leaves_values_in_place_has_notes(client, shell) ->
     ]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "options",
     ["", "--key k --by-key", "--key-sep :", "--rows --key-field id", "--idempotency-key once"],
@@ -43,6 +46,7 @@ async def test_every_record_gets_the_headers(client, shell, options: str) -> Non
     assert [[*record.header_list] for record in await client.read("s")] == [expected] * 2
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("header", "note"),
     [
@@ -61,6 +65,7 @@ async def test_doubtful_header_is_sent_with_a_note(client, shell, header: str, n
     assert ["=".join(pair) for pair in record.header_list] == [header]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("comment", [b"# orders", b"// orders, 2026\r\n// more"])
 async def test_comment_above_json_rows_is_named(shell, comment: bytes) -> None:
     done = await shell("produce s --rows", comment + b'\n{"a":1,"b":2}\n{"a":3,"b":4}\n')
@@ -69,6 +74,7 @@ async def test_comment_above_json_rows_is_named(shell, comment: bytes) -> None:
     assert "remove the comments" in done.stderr
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("option", "partitioner"),
     [("", "murmur2"), ("--by-key", "murmur2"), ("--partitioner CRC32", "crc32")],
@@ -96,6 +102,7 @@ async def test_keys_keep_their_partition_and_order(
     assert (await shell("produce nosuch --key k --by-key --value v")).code == 1
 
 
+@pytest.mark.real
 async def test_refusal_in_one_partition_fails_the_command(client, shell) -> None:
     await client.create_stream("s", {"max.message.bytes": 100}, partitions=3)
     done = await shell("produce s --key-sep : --by-key --json", b"a:1\nk:" + b"x" * 200 + b"\n")
@@ -103,6 +110,7 @@ async def test_refusal_in_one_partition_fails_the_command(client, shell) -> None
     assert (done.code, totals["count"], totals["refused"]) == (1, 1, 1)
 
 
+@pytest.mark.real
 async def test_export_given_to_produce_names_import(client, shell) -> None:
     await client.produce("s", [Record(b"\xff", b"k"), Record(None, b"k")], create=True)
     for line in ("export s", "export s*", "read s --json -n 1", "read s --append-time"):
@@ -111,6 +119,7 @@ async def test_export_given_to_produce_names_import(client, shell) -> None:
     assert "--rows" in (await shell("produce wrapped", b'[\n {"a": 1}\n]\n')).stderr
 
 
+@pytest.mark.real
 async def test_import_creates_and_reports_that_it_appended_nothing(client, shell) -> None:
     line = b'{"key": "k", "value": null}\n'
     assert (await shell("import s --create", line)).stderr == ""

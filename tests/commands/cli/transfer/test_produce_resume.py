@@ -73,6 +73,7 @@ def lose_answer(monkeypatch: pytest.MonkeyPatch):
     return arrange
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 async def test_signal_leaves_a_prefix_of_a_topic(client, shell, url, number) -> None:
     await client.create_stream("orders", partitions=3)
@@ -95,6 +96,7 @@ async def test_signal_leaves_a_prefix_of_a_topic(client, shell, url, number) -> 
     assert by_key(await stored_rows(client)) == by_key(ROWS)
 
 
+@pytest.mark.real
 async def test_signal_after_the_last_line_advises_no_resumption(client, shell, monkeypatch) -> None:
     await client.create_stream("orders")
     send_portions = BatchedRun._send_portions
@@ -109,6 +111,7 @@ async def test_signal_after_the_last_line_advises_no_resumption(client, shell, m
     assert await stored_lines(client) == LINES.split()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("partitions", [1, 3])
 async def test_nothing_follows_a_refused_row_until_it_is_corrected(client, shell, partitions):
     await client.create_stream("orders", {"max.message.bytes": 200}, partitions=partitions)
@@ -126,6 +129,7 @@ async def test_nothing_follows_a_refused_row_until_it_is_corrected(client, shell
     assert by_key(await stored_rows(client)) == by_key(ROWS)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_stored", [False, True])
 @pytest.mark.parametrize("options", ["", "--compression zstd"])
 async def test_unknown_outcomes_are_settled(client, shell, lose_answer, is_stored, options):
@@ -145,6 +149,7 @@ async def test_unknown_outcomes_are_settled(client, shell, lose_answer, is_store
     assert by_key(await stored_rows(client)) == by_key(ROWS * 3)
 
 
+@pytest.mark.real
 async def test_resumed_run_follows_added_partitions(client, shell, lose_answer, monkeypatch):
     monkeypatch.setattr("cute_logger.commands.cli.transfer.lines.CHUNK_BYTES", 500)
     await client.create_stream("orders", partitions=2)
@@ -157,6 +162,7 @@ async def test_resumed_run_follows_added_partitions(client, shell, lose_answer, 
     assert by_key(await stored_rows(client)) == by_key(ROWS)
 
 
+@pytest.mark.real
 async def test_invalid_line_stops_at_a_point(client, shell, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.commands.cli.transfer.lines.CHUNK_BYTES", 100)
     await client.create_stream("orders")
@@ -168,6 +174,7 @@ async def test_invalid_line_stops_at_a_point(client, shell, monkeypatch) -> None
     assert await stored_lines(client) == lines
 
 
+@pytest.mark.real
 async def test_other_input_is_refused(client, shell, lose_answer) -> None:
     await client.create_stream("orders")
     lose_answer(0, is_stored=True)
@@ -180,6 +187,7 @@ async def test_other_input_is_refused(client, shell, lose_answer) -> None:
     assert await stored_lines(client) == LINES.split()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("partitions", [1, 3])
 async def test_changed_rows_and_options_are_refused(client, shell, partitions: int) -> None:
     for name in "orders", "other":
@@ -200,6 +208,7 @@ async def test_changed_rows_and_options_are_refused(client, shell, partitions: i
     assert by_key(await stored_rows(client)) == by_key(ROWS)
 
 
+@pytest.mark.real
 async def test_no_partition_gets_records_before_all_stored_ones_are_checked(client, shell) -> None:
     await client.create_stream("orders", partitions=2)
     checked = PartitionPoint(count=30_000, checksum=1)
@@ -210,6 +219,7 @@ async def test_no_partition_gets_records_before_all_stored_ones_are_checked(clie
     assert not await client.read("orders", limit=1)
 
 
+@pytest.mark.real
 async def test_refused_row_that_gets_another_key_is_not_skipped(client, shell) -> None:
     await client.create_stream("orders", {"max.message.bytes": 200}, partitions=3)
     home = await client.partition("orders", "c0")
@@ -222,6 +232,7 @@ async def test_refused_row_that_gets_another_key_is_not_skipped(client, shell) -
     assert by_key(await stored_rows(client)) == by_key([*ROWS, corrected])
 
 
+@pytest.mark.real
 async def test_input_that_does_not_reach_the_stored_records_is_refused(
     client, shell, monkeypatch
 ) -> None:
@@ -234,6 +245,7 @@ async def test_input_that_does_not_reach_the_stored_records_is_refused(
     assert (done.code, "has stored in orders@1." in done.stderr) == (1, True), done.stderr
 
 
+@pytest.mark.real
 async def test_short_input_leaves_a_point_for_unknown_outcomes(client, shell, lose_answer) -> None:
     await client.create_stream("orders", partitions=3)
     home = await client.partition("orders", "c0")
@@ -248,11 +260,13 @@ async def test_short_input_leaves_a_point_for_unknown_outcomes(client, shell, lo
     assert by_key(await stored_rows(client)) == by_key(rows)
 
 
+@pytest.mark.real
 async def test_number_skips_any_records(client, shell) -> None:
     assert (await shell("produce orders --create --resume 38", LINES)).code == 0
     assert await stored_lines(client) == [b"38", b"39"]
 
 
+@pytest.mark.real
 async def test_point_of_a_topic_needs_its_partitions(client, shell) -> None:
     await client.create_stream("orders")
     point = ResumePoint(0, (PartitionPoint(1), PartitionPoint(2)))
@@ -261,6 +275,7 @@ async def test_point_of_a_topic_needs_its_partitions(client, shell) -> None:
     assert await stored_lines(client) == []
 
 
+@pytest.mark.real
 async def test_forgotten_run_is_sent_again_only_on_request(node: ScriptedNode) -> None:
     words = "produce", "s", "--server", node.url
     expired = Plays.refuse(409, "producer_expired")
@@ -273,6 +288,7 @@ async def test_forgotten_run_is_sent_again_only_on_request(node: ScriptedNode) -
     assert node.values == [b"a", b"b"]
 
 
+@pytest.mark.real
 async def test_sigterm_does_not_wait_out_an_outage(node: ScriptedNode) -> None:
     words = "produce", "s", "--server", node.url
     back = asyncio.Event()
@@ -295,6 +311,7 @@ def test_invalid_point_is_refused(text: str) -> None:
         parse_resume_point(text)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("option", ["--key k --tombstone", "--idempotency-key k", "--if-offset 0"])
 async def test_single_appends_cannot_be_resumed(shell, option: str) -> None:
     done = await shell(f"produce orders --resume 1 {option}")

@@ -557,6 +557,7 @@ def _large(kind: str, size: int) -> tuple[bytes, str, int]:
     return export(kind, map(line, texts)), OTLP, len(texts)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("kind", [LINES, FORM, PROTOBUF, JSON])
 async def test_a_large_request_is_converted_in_bounded_memory(node, kind, monkeypatch) -> None:
     body, path, count = _large(kind, extent(12, 64) * MIB)

@@ -25,7 +25,7 @@ from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.replication.errors import DiskFull
 from support.otlp import JSON, PROTOBUF, any_value, export, line, pairs
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 MIB = 1 << 20
 NANOS = 1_769_860_800_123_456_789

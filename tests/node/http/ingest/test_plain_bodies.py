@@ -215,6 +215,7 @@ async def test_gzip_works_on_other_routes(node) -> None:
     assert info["config"]["retention.ms"] == 5000
 
 
+@pytest.mark.real
 async def test_bad_bodies_are_refused_in_bounded_memory_and_store_nothing(logs) -> None:
     bomb, zipped = gzip.compress(bytes(MIB)) * 1000, {"Content_Encoding": "gzip"}
     cases = [
@@ -292,6 +293,7 @@ async def test_time_field_refuses_relative_times_and_dates_as_digits(logs) -> No
         assert "-10m" not in problem["detail"].replace(repr(written), "")
 
 
+@pytest.mark.real
 async def test_refused_lines_leave_nothing_in_memory(logs) -> None:
     many = [{f"id-{n}-{each}": 1 for each in range(3000)} for n in range(5)]
     long = [{f"{n}{'x' * 200_000}": 1} for n in range(20)]
@@ -306,6 +308,7 @@ async def test_refused_lines_leave_nothing_in_memory(logs) -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.real
 async def test_long_lists_of_streams_leave_little_in_memory(logs) -> None:
     tracemalloc.start()
     try:

@@ -76,6 +76,7 @@ async def test_requests_count_once_over_all_nodes_and_missed_nodes_are_named(clu
     assert (await cute("--token", "unused")).code == 1
 
 
+@pytest.mark.real
 @pytest.mark.slow
 async def test_commands_name_themselves(node, tmp_path):
     server = ("--server", node.config.http_url)

@@ -62,6 +62,7 @@ async def test_row_of_a_stalled_client_has_all_that_the_budget_counts(
         assert not await unsent_rows(node)
 
 
+@pytest.mark.real
 async def test_only_a_terminal_gets_a_column_for_unsent_bytes(node, monkeypatch) -> None:
     async with serve(node) as served:
         words = "clients", "s", "--server", node.config.http_url

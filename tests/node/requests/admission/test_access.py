@@ -761,6 +761,7 @@ async def test_clients_send_their_token(guarded: Any, tokens: dict[str, str]) ->
                 await log.produce("orders", "b")
 
 
+@pytest.mark.real
 async def test_support_bundle_uses_the_token_but_does_not_contain_it(
     guarded: Any, tmp_path: Path
 ) -> None:

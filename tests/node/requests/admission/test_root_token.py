@@ -82,6 +82,7 @@ def test_world_readable_token_file_causes_a_warning(file, caplog) -> None:
     assert vars(record)["path"] == str(file)
 
 
+@pytest.mark.real
 async def test_node_does_not_start_without_its_configured_token_file(tmp_path) -> None:
     path = tmp_path / "nowhere"
     flags = [f"--{name}={value}" for name, value in FLAGS.items()]

@@ -19,7 +19,7 @@ from support.write_routes import encode, post
 
 from ...conftest import node_config, serving
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 DELETE = b"DELETE /v1/streams/bulk HTTP/1.1\r\nHost: localhost\r\n\r\n"
 RECORDS = "/v1/streams/bulk/records"

@@ -95,6 +95,7 @@ async def test_trim_during_the_lookup_hides_no_retained_record(node, log, monkey
     await node.refused("GET", f"{PATH}?offset=2&append_time=1", "offset_trimmed")
 
 
+@pytest.mark.real
 async def test_commands_print_the_time(node, log) -> None:
     times = await append_singly(log, 3)
     options = "--append-time", "--server", node.config.http_url

@@ -217,6 +217,7 @@ async def test_sync_client_and_commands_filter_by_text(node, log) -> None:
     assert await printed("search", "logs", "k=Müller1", "--contains", "Schulz") == [3, 13, 23, 33]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("name", ["logs", pytest.param("lo*", marks=pytest.mark.beyond_sample)])
 async def test_tail_command_prints_earlier_and_new_matches(node, log, name: str) -> None:
     words = ("--contains", "schulz", "-i", "--from", "-1", "--server", node.config.http_url)

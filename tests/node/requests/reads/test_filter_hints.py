@@ -105,6 +105,7 @@ async def test_commands_and_the_route_give_the_same_hints(node) -> None:
     assert (done.stdout, syntax in done.stderr) == (b"ERROR:root:no\n", True)
 
 
+@pytest.mark.real
 async def test_commands_explain_surprising_results(node) -> None:
     async with AsyncClient(node.config.http_url) as log:
         for stream in ("s", "s", "s.positions"):

@@ -169,6 +169,7 @@ async def test_cute_read_counts_only_the_keys_records_from_the_end(node, log, wo
     assert (read.code, read.stdout.split()) == (0, expected.encode().split())
 
 
+@pytest.mark.real
 async def test_cute_tail_counts_only_the_keys_records_and_then_follows(node, log):
     words = ("rides", "--key", "k0", "--from", "-3", "--server", node.config.http_url)
     tail = await start_cute("tail", *words)

@@ -104,6 +104,7 @@ async def test_kafka_fetches_a_batch_larger_than_the_smallest_budget(start_node:
     assert len(one(told["topics"])["records"]) > 16 * MiB
 
 
+@pytest.mark.real
 async def test_large_kafka_record_is_readable_by_all_clients(
     node: Any, value: bytes, tmp_path: Path
 ) -> None:

@@ -180,6 +180,7 @@ IN_MEMORY = [
 ]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("part", "add", "ratio"), IN_MEMORY)
 def test_counted_size_follows_allocations(
     part: str, add: Callable[[Applied, int], None], ratio: float, monkeypatch: pytest.MonkeyPatch
@@ -223,6 +224,7 @@ async def add_stream(node: Replica, name: str) -> None:
     await node.writes.append(append_of(b"v", stream=name), timeout_s=60)
 
 
+@pytest.mark.real
 async def test_counted_size_of_streams_and_indexes(node: Replica) -> None:
     machine = node._engine.machine
     names = [name_of(number) for number in range(FILE_COUNT)]
@@ -244,6 +246,7 @@ async def test_counted_size_of_streams_and_indexes(node: Replica) -> None:
     indexes.assert_ratio(1.65)
 
 
+@pytest.mark.real
 async def test_counted_size_of_segments(node: Replica) -> None:
     count = 3 * FILE_COUNT
 
