@@ -138,6 +138,7 @@ async def calls_in(work: Awaitable[object], *places: str) -> int:
     return sum(any(place in name for place in places) for name in files)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("load", [by_tag, by_id])
 async def test_a_repeated_load_takes_few_calls_per_event(node, log, load) -> None:
     await fill(node, log, 100)
@@ -147,6 +148,7 @@ async def test_a_repeated_load_takes_few_calls_per_event(node, log, load) -> Non
     assert (many - few) / 100 <= CALLS_PER_EVENT_MAX
 
 
+@pytest.mark.real
 async def test_a_condition_takes_few_calls(node, log) -> None:
     await fill(node, log)
     places = ("storage/indexes/", "streams/search/", "engine/guards", "engine/matching")

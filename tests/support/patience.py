@@ -6,7 +6,7 @@ from .simulation import IS_SIMULATED
 
 
 def relax(monkeypatch: pytest.MonkeyPatch, module: object, **limits: float) -> None:
-    """Replace a module's limits on the real system. In simulated time, they stay as users have them."""
+    """Replace a module's limits on the real system. Simulated tests keep the true ones."""
     if not IS_SIMULATED:
         for name, limit in limits.items():
             monkeypatch.setattr(module, name, limit)

@@ -1,7 +1,7 @@
 """A pytest on the simulated system: `python -m support.simulation.server FOLDER [OPTIONS]`.
 
-It reads the requests of `messages.py` from stdin, and responds on stdout. Each file's tests run in a
-fork, so no schedule depends on the files that a worker has run before. A fork for each test would
+It reads the requests of `messages.py` from stdin, and responds on stdout. Each file's tests run in
+a fork, so no schedule depends on the files that a worker has run before. A fork for each test would
 double the CPU time of `make test`.
 """
 

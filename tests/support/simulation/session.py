@@ -78,12 +78,13 @@ class Session:
             request = self._next_request()
 
     def _next_request(self) -> Run:
-        match receive(self._requests, Run | Restart):
-            case Run() as request:
-                return request
-            case Restart():
-                self._finish(Result(is_last=True))
-        exit_process(NO_REQUESTS)
+        """Return the next `Run`; exit after any other request."""
+        request = receive(self._requests, Run | Restart)
+        if request is None:
+            exit_process(NO_REQUESTS)
+        if isinstance(request, Restart):
+            self._finish(Result(is_last=True))
+        return request
 
     def _collect(self, session: pytest.Session, path: str) -> dict[str, pytest.Item]:
         tests = {}

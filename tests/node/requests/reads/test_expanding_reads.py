@@ -150,6 +150,7 @@ async def test_fetch_of_many_partitions_bounds_size_and_decompression(node, unpa
     assert not any(is_on_loop for _, is_on_loop in unpacked)
 
 
+@pytest.mark.real
 async def test_fetch_of_many_small_batches_does_not_hold_the_loop(node):
     await node.create("s")
     await append(node, "s", [{"value": b""}] * 200, times=40)
@@ -196,6 +197,7 @@ READS = {
 MANY_HEADERS = kafka_batch([(1_700_000_000_000, b"k", b"v", [("", b"")] * 35_000)])
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("read", READS)
 async def test_record_with_many_headers_is_read_off_the_loop(node, read):
     await node.create("s")
@@ -205,6 +207,7 @@ async def test_record_with_many_headers_is_read_off_the_loop(node, read):
     await node.until(lambda: node.context.responses.taken == 0)
 
 
+@pytest.mark.real
 async def test_produce_checks_keys_of_records_with_many_headers_off_the_loop(node):
     await node.create("s", **{"cleanup.policy": "compact"})
     with bounded_callbacks():

@@ -105,6 +105,7 @@ async def test_http_refuses_the_range_unless_it_may_skip(node, log) -> None:
         await node.call("POST", f"{STREAM}/search", status=200, json=body | {"on_gap": "skip"})
 
 
+@pytest.mark.real
 async def test_commands_fail_unless_they_may_skip(node, log) -> None:
     await log.create_stream("s")
     await fill(log)

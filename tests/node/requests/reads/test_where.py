@@ -285,6 +285,7 @@ async def test_scans_give_way_to_writes_and_end_a_late_page(node, log, monkeypat
     assert numbers((await log.query("logs", where="n=3,39")).records) == [3, 39]
 
 
+@pytest.mark.real
 async def test_values_that_are_slow_to_parse_do_not_hold_the_loop(node, log) -> None:
     slow = b'{"x": NaN' + b', "": 1' * 20_000 + b', "n": 1}'
     await log.produce("slow", slow, create=True, compression="zstd")
