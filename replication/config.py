@@ -10,7 +10,6 @@ from msgspec import Meta
 
 from ..common.root_keys import RootKeys
 from ..common.tls.certificates import Certificates
-from . import levels
 
 KiB = 1 << 10
 MiB = 1 << 20
@@ -123,15 +122,8 @@ class ReplicaConfig:
     """Folder of the secondary indexes, on a real disk, if not in `data`; it is never synced."""
     bootstrap_wait_s: float = 0.0
     """Time for which an empty node without `peers` listens for a cluster before it bootstraps."""
-    feature_level_max: int | None = None
-    """Highest feature level to which this node lets the cluster rise; None for no limit."""
-
-    @property
-    def held_level(self) -> int | None:
-        """`feature_level_max` if it is below this build's newest level; otherwise None."""
-        if self.feature_level_max is None or self.feature_level_max >= levels.NEWEST_LEVEL:
-            return None
-        return self.feature_level_max
+    held_level: int | None = None
+    """Feature level at which this node holds the cluster, below its build's newest; or None."""
 
     @property
     def address(self) -> Address:

@@ -26,15 +26,15 @@ async def unstarted(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIter
 
 
 async def start_held_by(cluster: Cluster, name: str, level: int = BASE_LEVEL) -> None:
-    cluster.feature_level_max[name] = level
+    cluster.held_levels[name] = level
     await cluster.start()
     leader = await cluster.leader()
     await leader.writes.create_stream("s", {}, timeout_s=DEADLINE_S)
 
 
-async def restart(cluster: Cluster, name: str, feature_level_max: int | None) -> None:
+async def release_hold(cluster: Cluster, name: str) -> None:
     await cluster.stop(name)
-    cluster.feature_level_max[name] = feature_level_max
+    del cluster.held_levels[name]
     await cluster.start(name)
 
 
@@ -85,7 +85,7 @@ async def test_one_voter_holds_the_level_in_every_state(unstarted: Cluster) -> N
     await cluster.start("n1", "n2")  # they have not heard from n3
     assert await settled_level(cluster) == BASE_LEVEL
 
-    cluster.feature_level_max.clear()
+    cluster.held_levels.clear()
     await cluster.start("n3")
     assert await settled_level(cluster) == NEWEST_LEVEL
     assert level_notes(await cluster.leader()) == []
@@ -94,11 +94,11 @@ async def test_one_voter_holds_the_level_in_every_state(unstarted: Cluster) -> N
 async def test_added_learner_holds_the_level_until_it_is_removed(unstarted: Cluster) -> None:
     cluster = unstarted
     await start_held_by(cluster, "n3")
-    cluster.feature_level_max["n4"] = BASE_LEVEL
+    cluster.held_levels["n4"] = BASE_LEVEL
     await cluster.start_new("n4")
     leader = await cluster.leader()
     await leader.members.add("n4", cluster.addresses["n4"], "learner", timeout_s=DEADLINE_S)
-    await restart(cluster, "n3", None)
+    await release_hold(cluster, "n3")
     assert await settled_level(cluster) == BASE_LEVEL
 
     await cluster.stop("n4")
@@ -108,11 +108,11 @@ async def test_added_learner_holds_the_level_until_it_is_removed(unstarted: Clus
 
 
 @pytest.mark.parametrize("unstarted", [1], indirect=True)
-async def test_single_node_holds_the_level_only_below_the_newest(unstarted: Cluster) -> None:
+async def test_single_node_holds_the_level(unstarted: Cluster) -> None:
     cluster = unstarted
     await start_held_by(cluster, "n1")
     assert await settled_level(cluster) == BASE_LEVEL
-    await restart(cluster, "n1", NEWEST_LEVEL)
+    await release_hold(cluster, "n1")
     assert await settled_level(cluster) == NEWEST_LEVEL
     assert level_notes(cluster.running["n1"]) == []
 
@@ -138,7 +138,7 @@ async def test_nodes_that_get_the_setting_after_the_rise_work_normally(
     cluster = await make_cluster()
     assert await settled_level(cluster) == NEWEST_LEVEL
     await cluster.stop()
-    cluster.feature_level_max = dict.fromkeys(["n1", "n2", "n3", "n4"], BASE_LEVEL)
+    cluster.held_levels = dict.fromkeys(["n1", "n2", "n3", "n4"], BASE_LEVEL)
     await cluster.start()
     await cluster.start_new("n4")
     leader = await cluster.leader()

@@ -63,8 +63,8 @@ class Cluster:
         """The members in the nodes' initial configuration; other nodes join later."""
         self.timing = timing
         """The timing of nodes that are started from now on."""
-        self.feature_level_max: dict[str, int | None] = {}
-        """That setting of the nodes that are started from now on, by name."""
+        self.held_levels: dict[str, int] = {}
+        """The feature levels that nodes hold when they are started from now on, by name."""
         self._keys = itertools.count()
         self._folder = folder
         self.limits = limits
@@ -95,7 +95,7 @@ class Cluster:
                 timing=self.timing,
                 limits=self.limits,
                 certificates=self.certificates_of(name),
-                feature_level_max=self.feature_level_max.get(name),
+                held_level=self.held_levels.get(name),
             )
             self.running[name] = await Replica.start(config)
 
