@@ -26,6 +26,7 @@ from kafka.record import MemoryRecords
 from yarl import URL
 
 from cute_logger.client import AsyncClient, Record, TxAppend
+from cute_logger.client.partitions import stored_name
 from cute_logger.common.frames import CREDIT_MAX, FOLLOW, PAGE
 from cute_logger.storage.batches.batch import parse_batch
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE
@@ -139,7 +140,8 @@ async def compare_all(
         reply = await readers.page(node, Read("empty", [("consistency", "linearizable")]))
         assert reply.facts["why"] == "end_of_log"
     ends = {info.name: info.high_watermark for info in await log.streams()}
-    ends = {name: ends.get(name, 0) for name in (*WRITTEN, "empty", "topic", "topic@1", "missing")}
+    names = *WRITTEN, "empty", "topic", "topic@0", "topic@1", "missing"
+    ends = {name: ends.get(stored_name(name), 0) for name in names}
     for ask, draw, count in (
         (readers.pages, paged_read, READS),
         (readers.events, streaming_read, 2 * READS // 5),
@@ -199,7 +201,7 @@ async def fill(
     await log.alter_stream("compacted", compact)
     await append("singles", [1] * 80, [None])
     await append("compressed", mixed(), ["zstd", "lz4"])
-    for stream in "batches", "trimmed", "topic", "topic@1":
+    for stream in "batches", "trimmed", "topic@0", "topic@1":
         await append(stream, mixed(), [None])
     await log.trim("trimmed", (await log.stream("trimmed")).high_watermark // 3)
     await produce_with_kafka(cluster.http[RELEASED], random, mixed())
