@@ -140,7 +140,8 @@ async def test_without_a_leader_writes_are_refused_after_a_short_wait(alone) -> 
 async def test_without_a_leader_nothing_is_ready(alone) -> None:
     problem = await alone.refused("GET", "/readyz", "not_ready")
     assert problem["reason"] == "founding"
-    await alone.refused("GET", RECORDS, "not_ready")
+    await alone.refused("GET", f"{RECORDS}?consistency=local", "not_ready")
+    await alone.refused("GET", RECORDS, "no_leader")
 
 
 async def test_cluster_status_is_available_without_a_leader(alone) -> None:

@@ -25,8 +25,9 @@ class Result(msgspec.Struct):
     """The failure's report, or the reason of a skip."""
     sections: list[tuple[str, str]] = []
     """Captured output, by title."""
-    course: str = ""
-    """The number of the scheduler's steps and their virtual duration; equal if a run repeats."""
+    steps: int = 0
+    """The number of the scheduler's steps; 1 if the test has never waited."""
+    virtual_s: float = 0.0
     is_last: bool = False
     """True if the interpreter ends with this result, so that the next test gets a fresh one."""
 

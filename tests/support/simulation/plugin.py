@@ -102,9 +102,10 @@ class SimulatedTest(pytest.Item):
         for schedule in range(option.schedule, option.schedule + option.schedules):
             is_alone = not server.has_run_file_of(self)
             result = server.run(self, schedule)
-            if result.outcome != "passed":
+            has_other_schedules = result.steps > 1
+            if result.outcome != "passed" or not has_other_schedules:
                 break
-        self.user_properties.append(("course", result.course))
+        self.user_properties.append(("course", f"{result.steps} steps in {result.virtual_s:.6f} s"))
         for title, text in result.sections:
             self.add_report_section("call", title, text)
         match result.outcome:

@@ -14,6 +14,7 @@ from typing import Final
 from zlib import crc32
 
 import pytest
+from msgspec.structs import replace
 
 from cute_logger.testing.sim.system import tcp
 from cute_logger.testing.sim.system.kernel import Fiber, NotSimulated, Process, kernel
@@ -103,7 +104,7 @@ class SimulatedRun(Process):
         capture = self._test.config.pluginmanager.get_plugin("capturemanager")
         if output := "".join(capture.read_global_capture()):
             result.sections.append(("output", output))
-        self._finish(Result("failed", text, result.sections, result.course, is_last=True))
+        self._finish(replace(result, outcome="failed", text=text, is_last=True))
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
@@ -139,7 +140,8 @@ def _result() -> Result:
     sections = {title: text for report in _reports for title, text in report.sections}
     result = Result(
         sections=[(title.removeprefix("Captured "), text) for title, text in sections.items()],
-        course=f"{kernel.scheduler.steps} steps in {kernel.scheduler.now:.6f} s",
+        steps=kernel.scheduler.steps,
+        virtual_s=kernel.scheduler.now,
     )
     if failed := [report for report in _reports if report.failed]:
         result.outcome = "failed"
