@@ -22,7 +22,7 @@ from cute_logger.testing.sim.system.kernel import Fiber, NotSimulated, Process, 
 from ..ports import restart_ports
 from ..seeds import SEED
 from .messages import Result
-from .system import handle_signal, reset_system, set_timer
+from .system import PACES, handle_signal, reset_system, set_timer
 
 VIRTUAL_S_MAX: Final = 1200.0
 """Virtual time after which a test counts as hanging."""
@@ -39,7 +39,8 @@ def run(test: pytest.Item, schedule: int, finish: Callable[[Result], None]) -> N
 
     That function must exit the interpreter if the result `is_last`.
     """
-    reset_system(crc32(f"{SEED} {schedule} {test.nodeid}".encode()))
+    seed = crc32(f"{SEED} {schedule} {test.nodeid}".encode())
+    reset_system(seed, PACES[schedule % len(PACES)])
     restart_ports()
     _reports.clear()
     process = SimulatedRun(test, finish)

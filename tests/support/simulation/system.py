@@ -10,20 +10,37 @@ from collections import Counter
 from collections.abc import Callable
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from cute_logger.testing.sim.system import determinism, tcp
+from cute_logger.testing.sim.system import kernel as kernel_module
 from cute_logger.testing.sim.system.install import REFUSED_LIBRARIES, install
 from cute_logger.testing.sim.system.kernel import kernel
 from cute_logger.testing.sim.system.tcp import SPLIT_SHARE
 
-SYNC_S: Final = 0.001
-"""Mean virtual duration of an fsync."""
+
+class Pace(NamedTuple):
+    """The typical durations in one schedule."""
+
+    packet_s: float = tcp.LATENCY_S
+    sync_s: float = 0.001
+    wake_s: float = kernel_module.WAKE_S
+    """The longest delay until a woken thread runs."""
+
+
+PACES: Final = (
+    Pace(),
+    Pace(packet_s=20e-6, sync_s=0.004),  # loopback with a slow disk
+    Pace(packet_s=20e-6, sync_s=50e-6, wake_s=0.001),  # a busy processor
+    Pace(packet_s=0.002, sync_s=50e-6),  # a slow network
+)
+"""The paces that successive schedules take in turn; each lets other events overtake."""
 WALL_START_S: Final = 1_790_000_000
 """The date at which a test begins. It is in the past, so real files are always newer."""
 FIRST_NUMBER: Final = 1 << 20
 """The kernel's first serial number in each test, above those that imports have taken."""
 
+_sync_s = Pace().sync_s
 _hashed: Final[Counter[str]] = Counter()
 """The number of objects that the running test has hashed, by the name of their class."""
 
@@ -47,8 +64,9 @@ def install_system() -> None:
     _refuse_librdkafka_at_first_use()
 
 
-def reset_system(seed: int) -> None:
+def reset_system(seed: int, pace: Pace) -> None:
     """Give the system the same state for each test. The previous one has left nothing running."""
+    global _sync_s
     scheduler = kernel.scheduler
     scheduler.clear()
     scheduler.now = 0.0
@@ -57,7 +75,9 @@ def reset_system(seed: int) -> None:
     kernel.processes[:] = [kernel.outside]
     kernel._number = FIRST_NUMBER
     tcp.last_listener.clear()
-    vars(tcp).update(SPLIT_SHARE=SPLIT_SHARE)
+    vars(tcp).update(LATENCY_S=pace.packet_s, SPLIT_SHARE=SPLIT_SHARE)
+    vars(kernel_module).update(WAKE_S=pace.wake_s)
+    _sync_s = pace.sync_s
     _hashed.clear()
     determinism.reseed(seed)
 
@@ -79,7 +99,7 @@ def _sync(file: Any) -> None:
     now_ns = time.time_ns()
     os.utime(file if isinstance(file, int) else file.fileno(), ns=(now_ns, now_ns))
     if kernel.process is not kernel.outside:
-        kernel.sleep(kernel.delay_s(SYNC_S))
+        kernel.sleep(kernel.delay_s(_sync_s))
 
 
 def _refusal(what: str) -> Callable[..., NoReturn]:
