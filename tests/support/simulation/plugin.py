@@ -46,14 +46,15 @@ class Server:
                 self._ask(Restart())
             result = self._ask(Run(str(test.path), test.nodeid, schedule))
         except BaseException:  # after Ctrl-C or a timeout, the response would answer the next test
-            self._stop()
+            self._kill()
             raise
         self._file = None if result.is_last else test.path
         return result
 
     def close(self) -> None:
         """Stop the process, and remove its folder unless a failed test has left files there."""
-        self._stop()
+        if self._process is not None:
+            self._process.communicate()  # it exits at the end of its input
         if self._folder is not None and not any(self._folder.glob("failed-*")):
             shutil.rmtree(self._folder)
 
@@ -80,7 +81,7 @@ class Server:
             pytest.fail(f"the simulation's server has exited:\n{log}", pytrace=False)
         return result
 
-    def _stop(self) -> None:
+    def _kill(self) -> None:
         process, self._process, self._file = self._process, None, None
         if process is not None:
             os.killpg(process.pid, signal.SIGKILL)  # with its forks
