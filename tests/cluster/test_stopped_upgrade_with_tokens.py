@@ -184,3 +184,17 @@ async def test_absent_member_counts_as_having_a_root_token(nodes: Nodes) -> None
     nodes.launch("n3", ROOT)
     await nodes.leader()
     await check_whole(nodes, "n3")
+
+
+async def test_majority_without_root_tokens_does_not_open_the_data(nodes: Nodes) -> None:
+    """The absent member may be the only one that still has its root token."""
+    await fill(nodes, ROOT)
+    await stop_all(nodes)
+
+    for name in "n1", "n2":
+        nodes.launch(name)
+    await until(lambda: any(REQUIRES_TOKENS in nodes.log_of(name) for name in ("n1", "n2")))
+    nodes.kill("n1", "n2")
+    for name in nodes.http:
+        nodes.launch(name, ROOT)
+    await check_whole(nodes, await nodes.leader())
