@@ -81,6 +81,20 @@ def test_leaks_a_file(tmp_path) -> None:
     cycle.append(cycle)
 
 
+async def test_leaks_a_listener() -> None:
+    await asyncio.start_server(lambda *_: None, "127.0.0.1", 0)
+
+
+def test_fails_in_a_thread() -> None:
+    thread = threading.Thread(target=int, args=["in the thread"])
+    thread.start()
+    thread.join()
+
+
+def test_lacks_a_package() -> None:
+    pytest.importorskip("no_such_package")
+
+
 def test_prints_what_is_not_utf_8(tmp_path) -> None:
     (tmp_path / "evidence").touch()
     raise ValueError("\udcff")

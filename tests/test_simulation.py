@@ -67,6 +67,9 @@ def endings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Ending]:
         ("test_exits", "failure", "process has exited with status 0"),
         ("test_crashes", "failure", "interpreter has exited with status 7"),
         ("test_leaks_a_file", "failure", "unclosed file"),
+        ("test_leaks_a_listener", "failure", "unclosed <simulated socket"),
+        ("test_fails_in_a_thread", "failure", "in the thread"),
+        ("test_lacks_a_package", "skipped", "no_such_package"),
         ("test_prints_what_is_not_utf_8", "failure", "ValueError: \\udcff"),
         ("test_fails_in_teardown", "failure", "in the fixture (in teardown)"),
         ("test_skips", "skipped", "missing program: sample"),
@@ -105,3 +108,9 @@ def test_option_selects_the_real_system(tmp_path: Path) -> None:
     endings = run_samples(tmp_path, SAMPLES, *selection)
     found = [(name, ending.outcome, ending.course) for name, ending in endings.items()]
     assert found == [("test_starts_a_process", "passed", None)]
+
+
+def test_quick_test_fails_without_its_package(tmp_path: Path) -> None:
+    (ending,) = run_samples(tmp_path, f"{SAMPLES}::test_lacks_a_package", "--suite=quick").values()
+    assert ending.outcome == "failure"
+    assert "Add the package to the suite's extra" in ending.text

@@ -13,6 +13,8 @@ import pytest
 
 from cute_logger.replication.runtime.runtime import SerialExecutor, WorkerThread
 
+pytestmark = pytest.mark.real
+
 DEADLINE_S = 60.0
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import sys
 import threading
-import traceback
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Self
 
@@ -113,11 +112,10 @@ def _start(thread: Any) -> None:
     def run() -> None:
         try:
             thread.run()
-        except SystemExit:
-            pass
-        except BaseException:
-            sys.stderr.write(f"Exception in thread {thread.name}:\n")
-            traceback.print_exc()
+        except BaseException as error:
+            threading.excepthook(
+                threading.ExceptHookArgs((type(error), error, error.__traceback__, thread))
+            )
 
     # An executor's threads are told to end by a hook that all processes would share.
     is_pooled = getattr(thread._target, "__module__", "") == "concurrent.futures.thread"

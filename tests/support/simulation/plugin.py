@@ -3,7 +3,6 @@
 import os
 import shlex
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -15,7 +14,7 @@ import pytest
 
 from ..extent import IS_WHOLE
 from ..seeds import IS_SEED_GIVEN, SEED
-from ..suites import TESTS, is_real_by_default
+from ..suites import QUICK_SUITES, TESTS, is_real_by_default
 from . import VARIABLE
 from .messages import Restart, Result, Run, receive, send
 
@@ -45,7 +44,7 @@ class Server:
             if self._file not in (None, test.path):
                 self._ask(Restart())
             result = self._ask(Run(str(test.path), test.nodeid, schedule))
-        except BaseException:  # after Ctrl-C or a timeout, the response would answer the next test
+        except BaseException:  # after Ctrl-C, the response would answer the next test
             self._kill()
             raise
         self._file = None if result.is_last else test.path
@@ -62,6 +61,8 @@ class Server:
         self._folder = self._folder or Path(tempfile.mkdtemp(prefix="simulated-"))
         option = self._config.option
         options = [f"--tb={option.tbstyle}", f"--verbosity={option.verbose}"]
+        if getattr(option, "suite", None) in QUICK_SUITES:
+            options.append("--require-packages")
         with open(self._folder / "server.log", "wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", f"{__package__}.server", self._folder, *options],
@@ -70,7 +71,6 @@ class Server:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                process_group=0,
             )
 
     def _ask(self, request: Run | Restart) -> Result:
@@ -84,8 +84,8 @@ class Server:
     def _kill(self) -> None:
         process, self._process, self._file = self._process, None, None
         if process is not None:
-            os.killpg(process.pid, signal.SIGKILL)  # with its forks
-            process.communicate()
+            with process:
+                process.kill()
 
 
 SERVER: Final = pytest.StashKey[Server]()
@@ -175,7 +175,9 @@ def pytest_collection_modifyitems(
 def _simulated_unless_real(item: pytest.Item) -> pytest.Item:
     if item.get_closest_marker("real"):
         return item
-    return SimulatedTest.from_parent(item.parent, name=item.name, original=item)
+    test = SimulatedTest.from_parent(item.parent, name=item.name, original=item)
+    test.add_marker(pytest.mark.timeout(0))  # the server limits each schedule
+    return test
 
 
 def _command(*arguments: str) -> str:

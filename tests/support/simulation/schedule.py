@@ -26,8 +26,8 @@ from .system import PACES, handle_signal, reset_system, set_timer
 
 VIRTUAL_S_MAX: Final = 1200.0
 """Virtual time after which a test counts as hanging."""
-REAL_S_MAX: Final = 500.0
-"""Real time after which a test counts as spinning or blocked. Twice fits in pytest's `timeout`."""
+REAL_S_MAX: Final = 1200.0
+"""Real time after which a test counts as spinning or blocked."""
 FRAMES_SHOWN: Final = 12
 
 _thread_ids: Final = itertools.count(1)

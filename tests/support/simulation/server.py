@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Final, NoReturn
 
-from .system import exit_process, install_system
+from .system import end_with_parent, exit_process, install_system
 
 PLUGINS: Final = (
     "_hypothesis_pytestplugin",
@@ -25,6 +25,7 @@ def main() -> NoReturn:
     requests = open(os.dup(0), "rb")  # noqa: SIM115  # until the end
     responses = open(os.dup(1), "wb")  # noqa: SIM115
     os.dup2(2, 1)
+    end_with_parent()
     install_system()
 
     # These import the functions that the simulated system replaces.

@@ -18,7 +18,7 @@ from cute_logger.testing.sim.system.install import block_real_io
 
 from . import schedule
 from .messages import Restart, Result, Run, printable, receive, send
-from .system import exit_process
+from .system import end_with_parent, exit_process
 
 SHARED_MODULES: Final = (
     "aiokafka",
@@ -126,6 +126,7 @@ def _run_in_fork(work: Callable[[], NoReturn]) -> int:
     if child:
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     try:
+        end_with_parent()
         work()
     finally:
         traceback.print_exc()

@@ -1,11 +1,14 @@
 """The simulated operating system, adapted to nodes and tests that share one process."""
 
+import ctypes
 import logging
 import os
 import signal
+import socket
 import sys
 import time
 import tracemalloc
+import warnings
 from collections import Counter
 from collections.abc import Callable
 from importlib import import_module
@@ -37,6 +40,7 @@ PACES: Final = (
 """The paces that successive schedules take in turn; each lets other events overtake."""
 WALL_START_S: Final = 1_790_000_000
 """The date at which a test begins. It is in the past, so real files are always newer."""
+PR_SET_PDEATHSIG: Final = 1
 FIRST_NUMBER: Final = 1 << 20
 """The kernel's first serial number in each test, above those that imports have taken."""
 
@@ -50,6 +54,12 @@ handle_signal: Final = signal.signal
 set_timer: Final = signal.setitimer
 
 
+def end_with_parent() -> None:
+    """Have Linux kill this process when its parent ends, even in the middle of a test."""
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    handle_signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent
+
+
 def install_system() -> None:
     """Replace the real system. Call this before anything has imported asyncio."""
     streams = sys.stdin, sys.stdout, sys.stderr
@@ -59,6 +69,7 @@ def install_system() -> None:
     determinism.reseed(0)
     vars(determinism).update(WALL_START_S=WALL_START_S, new_hash=_new_hash)
     vars(os).update(fsync=_sync, fdatasync=_sync)
+    _warn_of_unclosed_sockets()
     _hide_real_resources()
     _refuse_what_stays_real()
     _refuse_librdkafka_at_first_use()
@@ -100,6 +111,20 @@ def _sync(file: Any) -> None:
     os.utime(file if isinstance(file, int) else file.fileno(), ns=(now_ns, now_ns))
     if kernel.process is not kernel.outside:
         kernel.sleep(kernel.delay_s(_sync_s))
+
+
+def _warn_of_unclosed_sockets() -> None:
+    """Have sockets warn when they are collected while open, as real ones do."""
+    release = socket.socket.__del__
+
+    def warn_and_release(collected: socket.socket) -> None:
+        is_open = collected.fileno() != -1
+        description = repr(collected)
+        release(collected)
+        if is_open:
+            warnings.warn(f"unclosed {description}", ResourceWarning, stacklevel=1)
+
+    socket.socket.__del__ = warn_and_release
 
 
 def _refusal(what: str) -> Callable[..., NoReturn]:
