@@ -1,8 +1,9 @@
-"""The notes on members whose setting `feature_level_max` is below the level of their build."""
+"""The notes on members that have the setting `feature_level_max`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from .model import Finding
@@ -10,6 +11,16 @@ from .status import ClusterInfo, member_of
 
 HELD: Final = "level_held"
 NOT_HELD: Final = "level_not_held"
+
+
+def with_own_settings(status: ClusterInfo, views: Sequence[ClusterInfo]) -> ClusterInfo:
+    """Return `status` with each member's `held_level` from its own status, if `views` has that.
+
+    A node of a release without the setting reports it for no member.
+    """
+    own = {view.node: me.held_level for view in views if (me := member_of(view, view.node))}
+    nodes = [replace(node, held_level=own.get(node.id, node.held_level)) for node in status.nodes]
+    return replace(status, nodes=nodes)
 
 
 def notes(status: ClusterInfo) -> Iterator[Finding]:

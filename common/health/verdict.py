@@ -89,7 +89,7 @@ def assess(status: ClusterInfo, now_ms: int, peers: Sequence[ClusterInfo] = ()) 
         *resources.notes(status, views),
         *load.notes(status, views),
         *maintenance.notes(status, views, now_ms),
-        *held_level.notes(status),
+        *held_level.notes(held_level.with_own_settings(status, views)),
     ]
     is_down = any(each.is_down for each in findings)
     may_fail = 0 if is_down else max(0, spare)

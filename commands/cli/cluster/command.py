@@ -22,7 +22,7 @@ from ....common.health.status import MEMORY_LIMIT, is_awaiting_voters, member_of
 from ...health.diagnosis import other_cluster_findings
 from ...health.quorum import Verdict, check_can_stop
 from ...health.restarts import find_restart_warning
-from ...health.survey import Survey
+from ...health.survey import Survey, query_members
 from ..health.views import fetch_views, single_cluster_client
 from ..shared.changes import print_note
 from ..shared.connect import (
@@ -98,12 +98,20 @@ async def status(server: str | None, as_json: bool) -> None:
     if info.cluster_id in best.replaces or (info.fenced_by and not best.fenced_by):
         info = best
     warnings = [finding.reason for finding in other_cluster_findings(survey, info)]
+    others = await query_members(_members_of_other_releases(info), info, server_urls(server))
+    info = held_level.with_own_settings(info, others)
     if as_json:
         print_json(asdict(info))
         for warning in warnings:
             click.echo(warning, err=True)
     else:
         _print_status(info, warnings)
+
+
+def _members_of_other_releases(info: ClusterInfo) -> set[str]:
+    """Return the connected members whose settings the responding node may not understand."""
+    me = member_of(info, info.node)
+    return {node.id for node in info.nodes if me and node.connected and node.version != me.version}
 
 
 @cluster.command(
