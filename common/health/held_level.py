@@ -31,8 +31,9 @@ def notes(status: ClusterInfo) -> Iterator[Finding]:
     holding = [node for node, held_level in held_levels.items() if held_level == level]
     if holding and _is_level_current(status):
         reason = (
-            f"feature_level_max on {', '.join(holding)} holds the feature level at {level}: to"
-            " complete the upgrade, after which you cannot roll back, restart without that setting"
+            f"feature_level_max on {', '.join(holding)} holds the feature level at {level}: it"
+            " rises only once all members run the new release without that setting, and then you"
+            " cannot roll back"
         )
         yield Finding(HELD, reason, "upgrade")
     overtaken = [node for node, held_level in held_levels.items() if held_level < level]

@@ -27,6 +27,18 @@ def test_one_note_names_all_members_that_hold_the_level() -> None:
     assert note.reason.startswith("feature_level_max on n1, n3 holds the feature level at 10:")
 
 
+def test_own_status_of_a_member_overrides_what_another_says_of_it() -> None:
+    peers = [replace(status_at(10, n2=10), node="n2"), replace(status_at(10), node="n3")]
+    (note,) = assess(status_at(10, n3=10), 0, peers).notes
+    assert note.reason.startswith("feature_level_max on n2 holds")
+
+
+def test_note_names_both_conditions_of_the_rise() -> None:
+    """During a rollback, removing the setting does not complete the upgrade."""
+    (note,) = assess(status_at(10, n3=10), 0).notes
+    assert "only once all members run the new release without that setting" in note.reason
+
+
 def test_setting_below_the_level_is_noted_as_having_no_effect() -> None:
     found = assess(status_at(11, n3=10), 0)
     (note,) = found.notes
