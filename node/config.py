@@ -141,8 +141,8 @@ class NodeConfig:
     feature_level_max: int | None = _setting(
         None,
         parse_feature_level,
-        "Highest feature level to which this node lets the cluster rise. At the previous release's"
-        " level, it keeps an upgrade reversible; one member suffices. It never lowers the level.",
+        "Feature level at which this node holds the cluster, to keep an upgrade reversible: the"
+        " previous release's level. One member suffices. It never lowers the level.",
         ChangeAction.RESTART,
         metavar="N",
     )

@@ -10,7 +10,7 @@ import dataclasses
 import difflib
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from ..common.plain_text import read_plain
@@ -149,10 +149,17 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
     for variable in environment:
         if not variable.startswith(VARIABLE_PREFIX) or variable in known or variable in others:
             continue
-        if difflib.get_close_matches(variable, known, n=1, cutoff=_TYPO):
+        if _is_mistyped(variable, known):
             raise ConfigError(f"environment: {unknown_name_message('variable', variable, known)}")
     # Environment files saved on Windows leave a carriage return after each value.
     return {known[v]: text.strip("\r\n") for v, text in environment.items() if v in known}
+
+
+def _is_mistyped(variable: str, known: Collection[str]) -> bool:
+    """Return whether a known variable has nearly this spelling, or these words in any order."""
+    words = sorted(variable.split("_"))
+    is_reordered = any(sorted(each.split("_")) == words for each in known)
+    return is_reordered or bool(difflib.get_close_matches(variable, known, n=1, cutoff=_TYPO))
 
 
 def default_text(setting: Setting) -> str | None:

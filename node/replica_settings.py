@@ -7,7 +7,6 @@ from typing import Any
 
 from ..common.root_keys import RootKeys
 from ..common.tls.certificates import Certificates
-from ..replication import levels
 from ..replication.config import Limits, ReplicaConfig, Timing
 from .config import SETTINGS, NodeConfig
 
@@ -28,15 +27,8 @@ def replica_config(
         root_keys=RootKeys() if root_keys is None else root_keys,
         timing=Timing(**_values_for(Timing, config)),
         limits=Limits(**_values_for(Limits, config)),
-        held_level=_held_level(config),
+        held_level=config.feature_level_max,
     )
-
-
-def _held_level(config: NodeConfig) -> int | None:
-    """Return `feature_level_max` if it is below this build's newest level; otherwise None."""
-    if config.feature_level_max is None or config.feature_level_max >= levels.NEWEST_LEVEL:
-        return None
-    return config.feature_level_max
 
 
 def _values_for(part: type[Timing | Limits], config: NodeConfig) -> dict[str, Any]:

@@ -179,7 +179,9 @@ def parse_memory_limit(value: object) -> int | None:
 
 
 def parse_feature_level(value: object) -> int:
-    """Return a level at which this build can keep a cluster: from the base level to the newest."""
+    """Return a level at which this build can hold a cluster: the base level, or a higher one below
+    the newest.
+    """
     if not re.fullmatch(r"[0-9]{1,9}", str(value).strip()):
         raise ValueError(f"expected a feature level, such as {levels.BASE_LEVEL}, got {value!r}")
     level = int(str(value))
@@ -188,8 +190,9 @@ def parse_feature_level(value: object) -> int:
             f"expected at least {levels.BASE_LEVEL}, got {level}: if the setting remains from an"
             " earlier upgrade, first complete that upgrade by removing it from all nodes"
         )
-    if level > levels.NEWEST_LEVEL:
+    if level >= levels.NEWEST_LEVEL:
         raise ValueError(
-            f"expected at most {levels.NEWEST_LEVEL}, the newest level of this release, got {level}"
+            f"{level} holds nothing, because this release's newest level is {levels.NEWEST_LEVEL}:"
+            f" to keep the upgrade reversible, set {levels.BASE_LEVEL}, the level before it"
         )
     return level

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -45,7 +46,6 @@ def test_the_replica_gets_its_settings_and_has_the_same_defaults() -> None:
 
 def test_feature_level_max_reaches_the_replica_from_each_source(tmp_path: Path) -> None:
     assert replica_config(load()).held_level is None
-    assert replica_config(load(feature_level_max=NEWEST_LEVEL)).held_level is None
     for config in (
         load(feature_level_max=str(BASE_LEVEL)),
         load({"CUTE_FEATURE_LEVEL_MAX": str(BASE_LEVEL)}),
@@ -58,7 +58,8 @@ def test_feature_level_max_reaches_the_replica_from_each_source(tmp_path: Path) 
     ("value", "reason"),
     [
         (BASE_LEVEL - 1, f"expected at least {BASE_LEVEL}, .* first complete that upgrade"),
-        (NEWEST_LEVEL + 1, f"expected at most {NEWEST_LEVEL}, "),
+        (NEWEST_LEVEL, f"{NEWEST_LEVEL} holds nothing, .* set {BASE_LEVEL}, "),
+        (NEWEST_LEVEL + 1, f"{NEWEST_LEVEL + 1} holds nothing, .* set {BASE_LEVEL}, "),
         ("0.17.0", "expected a feature level"),
         (True, "expected a feature level"),
     ],
@@ -206,8 +207,26 @@ def test_mistyped_variable_suggests_the_closest_one() -> None:
         load({"CUTE_LOG_LEVL": "debug"})
 
 
+def test_variable_with_its_words_in_another_order_is_refused() -> None:
+    for name, row in SETTINGS.items():
+        for words in {*permutations(name.split("_"))} - {tuple(name.split("_"))}:
+            with pytest.raises(ConfigError, match=f"the nearest known one is '{row.variable}'"):
+                load({"_".join(["CUTE", *words]).upper(): "10"})
+
+
 def test_kubernetes_variables_are_ignored() -> None:
     load({"CUTE_SERVICE_HOST": "10.0.0.1", "CUTE_PORT_9101_TCP": "tcp://…", "CUTE_SERVER": "x"})
+    for service in ("CUTE", "CUTE_NODES", "CUTE_0"):
+        for ending in ("SERVICE_HOST", "SERVICE_PORT_HTTP", "PORT", "PORT_8101_TCP_ADDR"):
+            load({f"{service}_{ending}": "x"})
+
+
+def test_variables_of_the_deployments_jobs_are_ignored() -> None:
+    names = [
+        *("ARCHIVE_KEEP", "BACKUP_KEEP", "BACKUP_URL", "SHIP_FILES", "SHIP_STREAM"),
+        *("HISTORY_OPTIONS", "HISTORY_PATTERN", "HISTORY_URL", "STREAM_PREFIX", "KEY_NAME"),
+    ]
+    load({f"CUTE_{name}": "x" for name in names})
 
 
 def test_an_unreadable_file_is_named(tmp_path) -> None:
