@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from campaigns.deployment.terminal import blocks_of
@@ -41,6 +42,18 @@ def with_line_of(page: str, file: Path, after: str, indent: int) -> str:
     section = (DEPLOY / page).read_text().split(f"### {HEADING}\n")[1]
     line = re.findall(r"```yaml\n(.*?)```", section, re.DOTALL)[0]
     return file.read_text().replace(after, after + textwrap.indent(line, " " * indent), 1)
+
+
+@pytest.mark.parametrize(
+    ("page", "heading"),
+    [
+        ("README.md", "Install another version"),
+        *((page, "Update") for page in ("compose.md", "helm.md", "kustomize.md")),
+    ],
+)
+def test_guide_offers_the_hold_before_the_commands_of_an_upgrade(page: str, heading: str) -> None:
+    section = (DEPLOY / page).read_text().split(f"\n## {heading}\n")[1]
+    assert "(#keep-an-upgrade-reversible)" in section.split("\n    ")[0]
 
 
 def test_systemd_drop_in_is_written_and_removed() -> None:
