@@ -88,6 +88,7 @@ async def test_long_query_is_parsed_on_a_thread(
         return split(raw)
 
     monkeypatch.setattr(request, "_parse_query", parse)
+    request._cached_query.cache_clear()
     for length in (3, 90_000):
         await node.call("QUERY", RECORDS, status=200, data=f"key={'%ff' * length}")
     assert threads[0] == get_ident() != threads[1]
