@@ -234,6 +234,7 @@ async def test_request_that_follows_a_response_is_not_doubted(node, monkeypatch)
         assert await status_of(sender, WRITES["append to a topic"]) == 200
 
 
+@pytest.mark.real
 async def test_connections_that_were_not_accepted_yet_are_doubted(node, monkeypatch):
     await create(node)
     # The node accepts them at once, so any real recreation would come too late.

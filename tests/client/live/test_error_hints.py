@@ -11,6 +11,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
 
+@pytest.mark.real
 @pytest.mark.beyond_sample
 async def test_unknown_ca_names_the_argument(tmp_path) -> None:
     async with (
@@ -28,7 +29,7 @@ async def test_linearizable_read_that_times_out_names_the_leader(cluster) -> Non
         await log.create_stream("orders")
         await log.read("orders")
         await asyncio.gather(*(each.stop() for each in others))
-        with pytest.raises(ClusterUnreachable, match="waits for a leader"):
+        with pytest.raises(ClusterUnreachable, match="the cluster may have no leader"):
             await log.read("orders", consistency="linearizable", timeout=2)
 
 

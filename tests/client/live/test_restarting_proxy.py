@@ -302,6 +302,7 @@ async def test_probes_find_a_node_that_came_up_after_the_given_one_failed(
             assert (await log.produce("orders", "a", timeout=DEADLINE_S)).first_offset == 0
 
 
+@pytest.mark.real
 @pytest.mark.beyond_sample
 async def test_holder_continues_through_a_restart_of_all_nodes_and_a_failover(
     tmp_path: Path,

@@ -212,6 +212,7 @@ async def test_archive_restores_before_and_after_this_build_has_continued_it(
         assert await facts(client) == at_end
 
 
+@pytest.mark.real
 @pytest.mark.beyond_sample
 @each_archive
 async def test_pruned_archive_restores_from_the_last_backup_of_the_release(

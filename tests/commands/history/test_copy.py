@@ -273,7 +273,8 @@ async def test_compaction_is_no_gap_and_no_break(start_node: Callable, tmp_path:
         await site.append(*"bcd")
 
         async def is_compacted() -> bool:
-            return [each.offset async for each in log.read_iter("logs")] == [3]
+            """The stream's start moves before the node has swapped its file, so read from 0."""
+            return [each.offset async for each in log.read_iter("logs", 0)] == [3]
 
         await until(is_compacted)
         result = await site.trim()

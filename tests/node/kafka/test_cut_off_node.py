@@ -160,6 +160,7 @@ async def test_kafkajs_consumer_gets_a_leader_to_fetch_from(cut_off: URL, is_mem
     assert await until(named_leader) in (2, 3)
 
 
+@pytest.mark.real
 @pytest.mark.beyond_sample
 def test_admin_client_leaves_a_controller_that_is_cut_off(tmp_path: Path) -> None:
     numbers = count()

@@ -108,7 +108,7 @@ class SimulatedTest(pytest.Item):
                 break
         self.user_properties.append(("course", f"{result.steps} steps in {result.virtual_s:.6f} s"))
         for title, text in result.sections:
-            self.add_report_section("call", title, text)
+            self.add_report_section("call", title.removesuffix(" call"), text)
         match result.outcome:
             case "failed":
                 repeats_alone = is_alone or server.run(self, schedule).outcome == "failed"

@@ -196,6 +196,7 @@ async def test_cute_read_from_a_time_gets_stored_batches(node, log, monkeypatch)
     assert (read.stdout.split(), decoded) == (b"2 9 10 11 13 14".split(), [])
 
 
+@pytest.mark.real
 @pytest.mark.beyond_sample
 async def test_cute_tail_limits_the_search_that_its_default_implies(node, log):
     await log.produce("large", "old", key="k", create=True)
