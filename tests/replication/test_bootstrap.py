@@ -105,6 +105,8 @@ async def test_bootstrap_is_refused_while_a_node_has_data(
     await cluster.stop("n3")
     members = cluster.running["n2"].members
     await until(lambda: "n3" in cluster.running["n2"].status.waits_for(), "n3 to be missed")
+    bootstrap = cluster.running["n2"]._engine.core.bootstrap
+    await until(lambda: "n1" in bootstrap.peers_with_data(), "n1 to introduce itself")
     with pytest.raises(MembershipConflict, match="n1 has data"):
         await members.bootstrap(["n3"], timeout_s=60)
 

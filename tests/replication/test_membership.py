@@ -258,6 +258,7 @@ async def test_a_node_moves_to_another_address(make_cluster: MakeCluster) -> Non
     with pytest.raises(MembershipConflict, match="still running"):
         await leader.members.add(name, at, "voter", timeout_s=60)
     await cluster.stop(name)
+    await until(lambda: not leader.members._is_alive(name), "the leader to notice the stop")
     cluster.addresses[name] = at
     await cluster.start(name)
     await leader.members.add(name, at, "voter", timeout_s=60)
