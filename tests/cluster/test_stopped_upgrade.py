@@ -26,6 +26,7 @@ from support.waiting import DEADLINE_S, until
 
 SETTINGS = (*PATIENT, *busy.SETTINGS, "--retention-period=100ms")
 HOUR_MS = 3_600_000
+WEEK_MS = 7 * 24 * HOUR_MS
 YEAR_MS = 365 * 24 * HOUR_MS
 LINEARIZABLE = {"consistency": "linearizable"}
 
@@ -148,6 +149,14 @@ async def contents_at(url: str, level: int) -> dict[str, Any]:
     return contents
 
 
+def at_base_level(contents: dict[str, Any], level: int) -> dict[str, Any]:
+    """Return what a release's contents become with the rise, which changes one default."""
+    if level >= levels.SMALL_COMPACTIONS:
+        return contents
+    config, *rest = contents["state"]
+    return contents | {"state": (config | {"segment.ms": WEEK_MS}, *rest)}
+
+
 async def use_later_features(nodes: ProcessCluster, leader: str) -> None:
     """Use Kafka's transactions (level 6), marks of dead letters (8) and expired tokens (9)."""
     url = nodes.url(leader)
@@ -179,12 +188,13 @@ async def test_cluster_starts_on_two_of_its_three_folders(
     if release.level >= levels.LETTER_MARKS:
         await call(url, "POST", "streams/failed/dismiss", json={"offsets": [0]})
     await write_orders(url, 10)
-    before = await contents_at(url, release.level)
+    before = at_base_level(await contents_at(url, release.level), release.level)
     nodes.kill(leader, absent)
 
     start(nodes, (), leader, behind)
     assert await nodes.leader() == leader
     for name in (leader, behind):
+        await until_level(nodes.url(name), levels.BASE_LEVEL)
         assert await contents_at(nodes.url(name), release.level) == before
     assert [receipt["duplicate"] for receipt in await write_orders(url, 10)] == [True, True]
     await write_orders(nodes.url(behind), 20)
@@ -193,7 +203,7 @@ async def test_cluster_starts_on_two_of_its_three_folders(
 
     start(nodes, (), absent)
     await nodes.leader()
-    await until_level(url, levels.NEWEST_LEVEL)  # it changes the default of `segment.ms`
+    await until_level(url, levels.NEWEST_LEVEL)
     after = await contents_at(url, release.level)
     for name in nodes.http:
         await until_level(nodes.url(name), levels.NEWEST_LEVEL)
@@ -208,7 +218,7 @@ async def test_rise_from_level_1_expires_nothing_although_the_leaders_clock_is_f
     url = nodes.url(leader)
     nodes.kill(behind)
     await fill(url)
-    before = await contents_at(url, LEVEL_1.level)
+    before = at_base_level(await contents_at(url, LEVEL_1.level), LEVEL_1.level)
     nodes.kill(leader, absent)
 
     clock = Clock(tmp_path / "clock")
