@@ -143,6 +143,8 @@ class Process:
 
     def on_exit(self, status: int) -> None: ...
 
+    def on_thread_error(self, error: BaseException) -> None: ...
+
     def on_output(self, line: str) -> None:
         kernel.log(line)
 

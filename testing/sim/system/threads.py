@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 import threading
+import traceback
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Self
 
@@ -112,10 +113,12 @@ def _start(thread: Any) -> None:
     def run() -> None:
         try:
             thread.run()
+        except SystemExit:
+            pass
         except BaseException as error:
-            threading.excepthook(
-                threading.ExceptHookArgs((type(error), error, error.__traceback__, thread))
-            )
+            sys.stderr.write(f"Exception in thread {thread.name}:\n")
+            traceback.print_exc()
+            kernel.process.on_thread_error(error)
 
     # An executor's threads are told to end by a hook that all processes would share.
     is_pooled = getattr(thread._target, "__module__", "") == "concurrent.futures.thread"

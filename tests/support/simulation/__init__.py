@@ -13,3 +13,5 @@ from typing import Final
 VARIABLE: Final = "TEST_SIMULATED"
 IS_SIMULATED: Final = VARIABLE in os.environ
 """True in the interpreter that has the simulated system."""
+REAL_S_MAX: Final = 600.0
+"""Real time after which a test counts as spinning or blocked."""

@@ -15,7 +15,7 @@ import pytest
 from ..extent import IS_WHOLE
 from ..seeds import IS_SEED_GIVEN, SEED
 from ..suites import QUICK_SUITES, TESTS, is_real_by_default
-from . import VARIABLE
+from . import REAL_S_MAX, VARIABLE
 from .messages import Restart, Result, Run, receive, send
 
 SESSION_VARIABLES: Final = ("PYTEST_", "TEST_PORT_RANGE")
@@ -44,7 +44,7 @@ class Server:
             if self._file not in (None, test.path):
                 self._ask(Restart())
             result = self._ask(Run(str(test.path), test.nodeid, schedule))
-        except BaseException:  # after Ctrl-C, the response would answer the next test
+        except BaseException:  # after Ctrl-C or a timeout, the response would answer the next test
             self._kill()
             raise
         self._file = None if result.is_last else test.path
@@ -176,7 +176,9 @@ def _simulated_unless_real(item: pytest.Item) -> pytest.Item:
     if item.get_closest_marker("real"):
         return item
     test = SimulatedTest.from_parent(item.parent, name=item.name, original=item)
-    test.add_marker(pytest.mark.timeout(0))  # the server limits each schedule
+    # The server ends a run that hangs, with a better report. This limit is for its own hangs.
+    runs_max = item.config.option.schedules + 1
+    test.add_marker(pytest.mark.timeout(runs_max * 2 * REAL_S_MAX))
     return test
 
 

@@ -6,6 +6,7 @@ import io
 import itertools
 import signal
 import sys
+import threading
 import traceback
 import warnings
 from collections.abc import Callable
@@ -21,13 +22,12 @@ from cute_logger.testing.sim.system.kernel import Fiber, NotSimulated, Process, 
 
 from ..ports import restart_ports
 from ..seeds import SEED
+from . import REAL_S_MAX
 from .messages import Result
 from .system import PACES, handle_signal, reset_system, set_timer
 
 VIRTUAL_S_MAX: Final = 1200.0
 """Virtual time after which a test counts as hanging."""
-REAL_S_MAX: Final = 1200.0
-"""Real time after which a test counts as spinning or blocked."""
 FRAMES_SHOWN: Final = 12
 
 _thread_ids: Final = itertools.count(1)
@@ -84,6 +84,11 @@ class SimulatedRun(Process):
 
     def on_exit(self, status: int) -> None:
         self._abort(f"the test's process has exited with status {status}\n{_stack()}")
+
+    def on_thread_error(self, error: BaseException) -> None:
+        """Have pytest fail the test, as it does for a real thread."""
+        arguments = type(error), error, error.__traceback__, threading.current_thread()
+        threading.excepthook(threading.ExceptHookArgs(arguments))
 
     def on_refusal(self, refusal: NotSimulated) -> None:
         what = str(refusal).partition(":")[0]  # its advice is for users' programs
