@@ -11,7 +11,6 @@ from typing import Final
 
 from ..common.platforms import has_drive
 from ..common.units import duration_text, parse_count, parse_duration_ms, parse_size, size_text
-from ..replication import levels
 from .addresses import Address, parse_address
 
 
@@ -182,6 +181,8 @@ def parse_feature_level(value: object) -> int:
     """Return a level at which this build can hold a cluster: the base level, or a higher one below
     the newest.
     """
+    from ..replication import levels  # its imports would slow the start of commands
+
     if not re.fullmatch(r"[0-9]{1,9}", str(value).strip()):
         raise ValueError(f"expected a feature level, such as {levels.BASE_LEVEL}, got {value!r}")
     level = int(str(value))
