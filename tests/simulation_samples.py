@@ -7,6 +7,7 @@ import ssl
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -16,6 +17,7 @@ from cute_logger import AsyncClient
 from .node.conftest import cluster  # noqa: F401
 
 earlier_tests = []
+lasting_pool = ThreadPoolExecutor(1)
 
 
 async def test_waits_ten_minutes() -> None:
@@ -25,12 +27,12 @@ async def test_waits_ten_minutes() -> None:
     assert 600 <= time.monotonic() - began < 601
 
 
-def test_leaves_a_thread() -> None:
-    threading.Thread(target=time.sleep, args=[100], daemon=True).start()
-
-
-def test_finds_no_other_thread() -> None:
-    assert threading.enumerate() == [threading.current_thread()]
+@pytest.mark.parametrize("turn", ["first", "second"])
+def test_uses_a_lasting_thread(turn: str) -> None:
+    """The first turn leaves its thread in a sleep that no later schedule would end."""
+    assert lasting_pool.submit(str, turn).result(timeout=60) == turn
+    lasting_pool.submit(time.sleep, 1)
+    time.sleep(0.5)
 
 
 @pytest.mark.parametrize("stream", ["a", "b"])

@@ -58,7 +58,7 @@ def endings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Ending]:
     ("name", "outcome", "text"),
     [
         ("test_waits_ten_minutes", "passed", ""),
-        ("test_finds_no_other_thread", "passed", ""),
+        ("test_uses_a_lasting_thread[second]", "passed", ""),
         ("test_starts_a_real_process", "passed", ""),
         ("test_starts_a_process", "failure", "subprocesses are not simulated: mark the test"),
         ("test_uses_tls", "failure", "TLS is not simulated: mark the test `real`"),
