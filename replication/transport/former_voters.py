@@ -41,11 +41,13 @@ class FormerVoters:
 
     def dial(self, voters: Iterable[Member]) -> None:
         """Dial exactly these nodes from now on."""
-        wanted = set(voters)
-        for voter in self._dials.keys() - wanted:
-            self._dials.pop(voter).cancel()
-        for voter in wanted - self._dials.keys():
-            self._dials[voter] = asyncio.create_task(self._keep_dialling(voter))
+        wanted = list(voters)  # the order of a set of structs would differ between simulations
+        for voter in list(self._dials):
+            if voter not in wanted:
+                self._dials.pop(voter).cancel()
+        for voter in wanted:
+            if voter not in self._dials:
+                self._dials[voter] = asyncio.create_task(self._keep_dialling(voter))
 
     async def close(self) -> None:
         dials = list(self._dials.values())
