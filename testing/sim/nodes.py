@@ -308,7 +308,13 @@ def install() -> None:
     vars(node_module).update(Replica=_Replica)
     stall_log = _StallLog(event_loop.logger)
     vars(event_loop).update(thread_time=_loop_cpu_s, monotonic=_loop_cpu_s, logger=stall_log)
-    vars(memory).update(_resident_bytes=lambda: 0, release_free_memory=lambda: None)
+    vars(memory).update(release_free_memory=lambda: None)
+    hide_real_resources()
+    os.environ.pop("NOTIFY_SOCKET", None)
+
+
+def hide_real_resources() -> None:
+    """Keep the interpreter's memory, CPU time and page faults out of the nodes' decisions."""
+    vars(memory).update(_resident_bytes=lambda: 0)
     vars(clock).update(cpu_s=lambda: 0.0)
     vars(mapped_reads).update(page_faults=lambda: 0)
-    os.environ.pop("NOTIFY_SOCKET", None)

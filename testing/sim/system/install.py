@@ -51,7 +51,8 @@ class _ImportBlocker:
         return None
 
 
-def _blocked_call(what: str) -> Callable[..., None]:
+def blocked_call(what: str) -> Callable[..., None]:
+    """Return a stand-in for a function that is refused with the message `what`."""
     return lambda *_, **__: kernel.refuse(what)
 
 
@@ -71,14 +72,12 @@ def install() -> None:
 
     for name in ("wrap_socket", "wrap_bio"):
         setattr(
-            ssl.SSLContext, name, _blocked_call("TLS is not simulated: use http://, and no `ca`")
+            ssl.SSLContext, name, blocked_call("TLS is not simulated: use http://, and no `ca`")
         )
     for name in ("start_new", "start_new_thread", "start_joinable_thread"):
-        setattr(
-            _thread, name, _blocked_call("a real thread is not simulated: use threading.Thread")
-        )
+        setattr(_thread, name, blocked_call("a real thread is not simulated: use threading.Thread"))
     for name in ("alarm", "setitimer"):
-        setattr(signal, name, _blocked_call("alarms are not simulated: use timeouts, or a thread"))
+        setattr(signal, name, blocked_call("alarms are not simulated: use timeouts, or a thread"))
     sys.meta_path.insert(0, _ImportBlocker)
 
 

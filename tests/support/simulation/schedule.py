@@ -5,13 +5,13 @@ import gc
 import io
 import itertools
 import signal
-import sys
 import threading
 import traceback
 import warnings
 from collections.abc import Callable
 from types import FrameType
 from typing import Final
+from unittest import mock
 from zlib import crc32
 
 import pytest
@@ -131,13 +131,11 @@ def pytest_timeout_cancel_timer() -> bool:
 def _collect_garbage() -> list[str]:
     """Return the errors and warnings of finalizers, which would otherwise fail a later test."""
     errors = []
-    hook, sys.unraisablehook = (
-        sys.unraisablehook,
-        lambda error: errors.append(repr(error.exc_value)),
-    )
-    with warnings.catch_warnings(action="error"):
+    with (
+        mock.patch("sys.unraisablehook", lambda error: errors.append(repr(error.exc_value))),
+        warnings.catch_warnings(action="error"),
+    ):
         gc.collect()
-    sys.unraisablehook = hook
     return errors
 
 

@@ -10,14 +10,13 @@ import time
 import tracemalloc
 import warnings
 from collections import Counter
-from collections.abc import Callable
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple
 
 from cute_logger.testing.sim.system import determinism, tcp
 from cute_logger.testing.sim.system import kernel as kernel_module
-from cute_logger.testing.sim.system.install import REFUSED_LIBRARIES, install
+from cute_logger.testing.sim.system.install import REFUSED_LIBRARIES, blocked_call, install
 from cute_logger.testing.sim.system.kernel import kernel
 from cute_logger.testing.sim.system.tcp import SPLIT_SHARE
 
@@ -70,7 +69,10 @@ def install_system() -> None:
     vars(determinism).update(WALL_START_S=WALL_START_S, new_hash=_new_hash)
     vars(os).update(fsync=_sync, fdatasync=_sync)
     _warn_of_unclosed_sockets()
-    _hide_real_resources()
+
+    from cute_logger.testing.sim.nodes import hide_real_resources  # it imports asyncio
+
+    hide_real_resources()
     _refuse_what_stays_real()
     _refuse_librdkafka_at_first_use()
 
@@ -127,29 +129,18 @@ def _warn_of_unclosed_sockets() -> None:
     socket.socket.__del__ = warn_and_release
 
 
-def _refusal(what: str) -> Callable[..., NoReturn]:
-    return lambda *_, **__: kernel.refuse(what)
-
-
 def _refuse_what_stays_real() -> None:
     """Refuse the tests that the simulation could run, but in which it would prove nothing."""
-    vars(tracemalloc).update(start=_refusal("memory is not simulated"))
-    vars(signal).update(raise_signal=_refusal("signals are not simulated"))
-    vars(os).update(kill=_refusal("signals are not simulated"))
-    vars(sys).update(setprofile=_refusal("a profile of one thread is not simulated"))
-    vars(time).update(process_time=_refusal("CPU time is not simulated"))
-
-
-def _hide_real_resources() -> None:
-    runtime = "cute_logger.replication.runtime"
-    vars(import_module(f"{runtime}.clock")).update(cpu_s=lambda: 0.0)
-    vars(import_module(f"{runtime}.mapped_reads")).update(page_faults=lambda: 0)
-    vars(import_module(f"{runtime}.memory")).update(_resident_bytes=lambda: 0)
+    vars(tracemalloc).update(start=blocked_call("memory is not simulated"))
+    vars(signal).update(raise_signal=blocked_call("signals are not simulated"))
+    vars(os).update(kill=blocked_call("signals are not simulated"))
+    vars(sys).update(setprofile=blocked_call("a profile of one thread is not simulated"))
+    vars(time).update(process_time=blocked_call("CPU time is not simulated"))
 
 
 def _refuse_librdkafka_at_first_use() -> None:
     """Let a file import `confluent_kafka`, so that its other tests can be simulated."""
-    refuse = _refusal("confluent_kafka opens real sockets")
+    refuse = blocked_call("confluent_kafka opens real sockets")
     del REFUSED_LIBRARIES["confluent_kafka"]
     if find_spec("confluent_kafka") is not None:
         vars(import_module("confluent_kafka")).update(Producer=refuse, Consumer=refuse)
