@@ -8,7 +8,6 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
 
 from cute_logger.common.tls.certificates import (
     BadCertificate,
@@ -20,16 +19,13 @@ from cute_logger.common.tls.certificates import (
 
 from .authority import write_files
 
-_MISSING_ROOT: Final = 2
-"""OpenSSL's X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT."""
-
 
 def verify_issued(
     folder: Path, files: Mapping[str, bytes], node: str, hosts: Collection[str]
 ) -> str | None:
     """Raise ValueError if `node` would refuse its certificate once `files` are in `folder`.
 
-    Return a warning if it would accept the certificate only later, or with a further CA.
+    Return a warning if it would accept the certificate only later.
     """
     ca = folder / "ca.pem"
     refusal = f"nothing was written, because {node} would refuse a certificate from {ca}"
@@ -39,8 +35,6 @@ def verify_issued(
         cause = error.__cause__
         if not isinstance(cause, ssl.SSLCertVerificationError):
             raise ValueError(f"{refusal}: {error}") from error
-        if cause.verify_code == _MISSING_ROOT:
-            return f"{ca} has an intermediate CA; {node} also needs the root CA in its tls_ca"
         raise ValueError(f"{refusal}: {ssl_error_text(cause)}") from error
     if min(contexts.ends.values()) <= time.time():
         raise ValueError(f"{refusal}: the CA has expired")

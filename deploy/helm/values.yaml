@@ -71,7 +71,7 @@ rootToken:
   # Has the key root-token. Nodes follow its changes without a restart.
   secretName: cute-secrets
 certificates:
-  # Has the key ca.pem, with the root CA. Without cert-manager, it also has cute-0.pem,
+  # Has the key ca.pem, with the CA. Without cert-manager, it also has cute-0.pem,
   # cute-0-key.pem, and so on.
   secretName: cute-certificates
 certManager:

@@ -13,7 +13,7 @@ import xxhash
 
 from ...client import AsyncClient
 from ...client.partitions import first_partition
-from ...client.transport.links.trust import load_ca_context
+from ...client.transport.links.trust import load_ca_context, system_tls_context
 from .observations import HEADER, ServedRecords, record_digest
 
 RESPONSE_S: Final = 8.0
@@ -24,8 +24,9 @@ PAGE_RECORDS: Final = 5000
 def http_session(timeout_s: float = RESPONSE_S) -> aiohttp.ClientSession:
     """Return a session that sends the token and trusts the CA that the command was given."""
     token, ca = os.environ.get("CUTE_TOKEN"), os.environ.get("CUTE_CA")
+    trust = system_tls_context() if ca is None else load_ca_context(ca)
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0, ssl=True if ca is None else load_ca_context(ca)),
+        connector=aiohttp.TCPConnector(limit=0, ssl=trust),
         timeout=aiohttp.ClientTimeout(total=timeout_s, sock_connect=2),
         headers={"Authorization": f"Bearer {token}"} if token else None,
     )

@@ -79,7 +79,7 @@ def test_certificates_must_be_from_the_revisions_ca(tmp_path: Path) -> None:
         hook.check_secrets(revision)
 
 
-def test_an_intermediate_needs_its_own_root(tmp_path: Path) -> None:
+def test_an_intermediate_or_its_root_is_enough(tmp_path: Path) -> None:
     revision = replace(new_revision(tmp_path), pods=["cute-0"])
     other_root = (tmp_path / "ca.pem").read_text()
     foreign_ca(tmp_path / "root")
@@ -88,9 +88,8 @@ def test_an_intermediate_needs_its_own_root(tmp_path: Path) -> None:
     ca, leaf = tmp_path / "ca.pem", tmp_path / "cute-0.pem"
     intermediate = ca.read_text()
     root = (tmp_path / "root/ca.pem").read_text()
-    with pytest.raises(hook.Mismatch, match="root CA"):
-        hook.check_secrets(revision)
-    ca.write_text(intermediate + other_root)
+    hook.check_secrets(revision)
+    ca.write_text(other_root)
     with pytest.raises(hook.Mismatch, match="has signed cute-0"):
         hook.check_secrets(revision)
     ca.write_text(intermediate + root)

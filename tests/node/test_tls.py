@@ -10,22 +10,26 @@ import ssl
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial
+from ipaddress import ip_address
 from itertools import permutations
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, call
 
 import pytest
+from cryptography import x509
 
 from cute_logger.client import AsyncClient, ClusterUnreachable, InvalidRequest
+from cute_logger.client.transport.links.trust import system_tls_context
 from cute_logger.commands.certs import authority
 from cute_logger.common.tls import certificates as certificates_module
 from cute_logger.common.tls import handshakes
 from cute_logger.common.tls.certificates import BadCertificate, Certificates
 from cute_logger.node import node as node_module
 from cute_logger.node.config import ConfigError
+from cute_logger.node.requests.admission.certificates import _system_tls_context
 from cute_logger.node.service_manager import ServiceManager
-from support.certificates import HOST, certified, files_of, settings_of
+from support.certificates import HOST, certified, files_of, foreign_ca, settings_of, sign
 from support.command import cute_here
 from support.waiting import DEADLINE_S, until
 
@@ -56,6 +60,47 @@ async def test_clients_use_frames_and_http_over_tls(node, folder) -> None:
         (record,) = await log.read("orders", offset=receipt.first_offset)
         assert record.value == b"x" * 300_000
         assert log._caller._connections.framed._connections, "appends went by HTTP"
+
+
+@pytest.mark.parametrize("is_intermediate", [False, True])
+async def test_nodes_clients_and_commands_accept_the_same_foreign_ca(
+    start_node: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_intermediate: bool
+) -> None:
+    own, root = tmp_path / "own", tmp_path / "root"
+    foreign_ca(root)
+    foreign_ca(own, parent=root if is_intermediate else None)  # has no keyUsage
+    issued = await cute_here("certs", "init", "--node", f"n1={HOST}", str(own))
+    assert (issued.code, issued.stderr) == (0, "")
+    url = (await start_node(**settings_of(own, "n1"))).config.http_url
+    async with AsyncClient(url, ca=own / "ca.pem") as log:
+        await log.create_stream("orders")
+    listed = await cute_here("stream", "ls", CUTE_SERVER=url, CUTE_CA=str(own / "ca.pem"))
+    assert listed.code == 0
+    assert b"orders" in listed.stdout
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(own / "ca.pem"))
+    for uncached in system_tls_context.__wrapped__, _system_tls_context.__wrapped__:
+        async with AsyncClient(url, ca=uncached()) as log:
+            await log.produce("orders", b"trusted by the system")
+
+
+async def test_a_refused_certificate_gets_the_advice_for_its_cause(
+    start_node: Start, tmp_path: Path
+) -> None:
+    foreign_ca(tmp_path / "own")
+    foreign_ca(tmp_path / "other")
+    names = [x509.UniformResourceIdentifier("cute:node:n1"), x509.IPAddress(ip_address(HOST))]
+    sign(tmp_path / "own", "n1", "n1", names)
+    url = (await start_node(**settings_of(tmp_path / "own", "n1"))).config.http_url
+    right, wrong = tmp_path / "own/ca.pem", tmp_path / "other/ca.pem"
+    for server, ca, advice in [
+        (url, "", "pass the nodes' CA with --ca"),
+        (url, wrong, f"no CA in {wrong} has signed"),
+        (url.replace(HOST, "localhost"), right, "needs this address"),
+    ]:
+        refused = await cute_here("stream", "ls", CUTE_SERVER=server, CUTE_CA=str(ca))
+        assert refused.code != 0
+        assert advice in refused.stderr
 
 
 async def test_large_page_of_batches_is_encrypted(node, folder) -> None:

@@ -10,6 +10,7 @@ from functools import cache
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from ....common.tls.acceptance import client_context
 from ...host.lazy import import_lock
 
 _importing: Final = import_lock()
@@ -28,7 +29,7 @@ def load_ca_context(ca: str | os.PathLike[str]) -> ssl.SSLContext:
     try:
         named = os.path.expanduser(os.fspath(ca).rstrip("\r\n"))
         with pem_file(named) as path:
-            trust = ssl.create_default_context(cafile=path)
+            trust = client_context(path)
         if os.path.isfile(named):  # a pipe cannot be read again
             _files[trust] = os.path.abspath(named), os.stat(named).st_mtime_ns
         return trust
@@ -62,7 +63,7 @@ def current_tls_context(own: ssl.SSLContext | None) -> ssl.SSLContext:
 @cache
 def system_tls_context() -> ssl.SSLContext:
     """Return a context with the system's CAs; cached, since reading them is slow."""
-    return ssl.create_default_context()
+    return client_context()
 
 
 def failure_reason(error: OSError) -> str:

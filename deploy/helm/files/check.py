@@ -71,6 +71,7 @@ def query(revision: Revision, address: str) -> Response:
     """Request a node's status with the revision's CA and each of its tokens."""
     try:
         context = ssl.create_default_context(cafile=revision.certificates / "ca.pem")
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in nodes and clients
         for token in revision.token_file.read_text().split():
             with closing(HTTPSConnection(address, timeout=TIMEOUT_S, context=context)) as node:
                 node.request("GET", "/v1/cluster", headers={"Authorization": f"Bearer {token}"})
@@ -99,17 +100,13 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
     return True
 
 
-def is_root(certificate: x509.Certificate) -> bool:
-    return certificate.subject == certificate.issuer
-
-
 def is_trusted(chain: list[x509.Certificate], authorities: list[x509.Certificate]) -> bool:
-    """Return whether the chain's first certificate leads to a root among the authorities."""
+    """Return whether the chain's first certificate leads to one of the authorities."""
     unused = {*chain[1:], *authorities}
     reached = {chain[0]}
     while reached:
         certificate = reached.pop()
-        if certificate in authorities and is_root(certificate):
+        if certificate in authorities:
             return True
         issuers = {issuer for issuer in unused if is_issued_by(certificate, issuer)}
         unused -= issuers
@@ -137,8 +134,6 @@ def check_secrets(revision: Revision) -> None:
     check_root_tokens(revision.token_file.read_bytes())
     domain = f"cute-nodes.{revision.namespace}.svc"
     authorities = x509.load_pem_x509_certificates((revision.certificates / "ca.pem").read_bytes())
-    if not any(map(is_root, authorities)):
-        raise Mismatch("ca.pem has only intermediate CAs, and nodes also need the root CA")
     if revision.issuer_file is not None:
         if not revision.issuer_file.exists():
             raise Mismatch("the Secret certManager.caSecretName has no tls.crt")

@@ -7,6 +7,7 @@ from functools import cache
 
 from yarl import URL
 
+from cute_logger.common.tls.acceptance import client_context
 from cute_logger.common.tls.certificates import BadCertificate, Certificates, TlsFiles
 
 from ...config import ConfigError, NodeConfig
@@ -35,4 +36,4 @@ def tls_context_for(url: str, own: Certificates | None) -> ssl.SSLContext | None
 
 @cache
 def _system_tls_context() -> ssl.SSLContext:
-    return ssl.create_default_context()  # aiohttp's own has no CAs under `cute node`
+    return client_context()  # aiohttp's own has no CAs under `cute node`

@@ -42,19 +42,6 @@ async def test_an_unusable_result_replaces_nothing(tmp_path, extensions, options
     assert {path.name for path in tmp_path.iterdir()} == {"ca.pem", "ca-key.pem", "n1.pem"}
 
 
-async def test_an_intermediate_gets_a_warning_until_its_root_is_added(tmp_path) -> None:
-    foreign_ca(tmp_path / "root")
-    foreign_ca(tmp_path, parent=tmp_path / "root")
-    done = await cute_here(*INIT, str(tmp_path))
-    assert done.code == 0
-    assert "needs the root CA" in done.stderr
-    with (tmp_path / "ca.pem").open("a") as bundle:
-        bundle.write((tmp_path / "root/ca.pem").read_text())
-    Certificates(files_of(tmp_path, "n1"), "n1", HOST)
-    done = await cute_here(*INIT, str(tmp_path))
-    assert (done.code, done.stderr) == (0, "")
-
-
 async def test_a_ca_that_is_not_yet_valid_gets_a_warning(tmp_path) -> None:
     foreign_ca(tmp_path, minutes=(600, 60_000))
     done = await cute_here(*INIT, str(tmp_path))
