@@ -6,6 +6,7 @@ import os
 from collections.abc import Collection
 from time import monotonic
 
+from ....common.defaults import NEEDS_LEADER
 from ...errors import CuteError, NotReady
 from ...host.loggers import get_logger
 from ..links.trust import UNVERIFIED, join_reasons
@@ -14,8 +15,8 @@ from .retry import Attempts, Retries
 _log = get_logger(__name__)
 
 LEVEL_ROUNDS = 4
-"""Rounds after which a refusal for a low feature level is logged: a new cluster raises its level
-sooner.
+"""Rounds after which a refusal for a low feature level or a missing first leader is logged: a new
+cluster has both sooner.
 """
 LEVEL_WARNING_S = 30.0
 CERTIFICATE_WARNING_S = 30.0
@@ -40,11 +41,11 @@ class RetryWarnings:
         )
 
     def _warn_of_level(self, refusal: CuteError | None, attempts: Attempts) -> None:
-        """Log why a call is retried if the cause is the feature level, which rarely passes."""
+        """Log why a call is retried if the cause is the feature level or a missing first leader."""
         is_due = monotonic() >= self._level_warned_at + LEVEL_WARNING_S
         if not (is_due and isinstance(refusal, NotReady) and attempts.rounds >= LEVEL_ROUNDS):
             return
-        if refusal.facts.get("reason") == "feature_level":
+        if refusal.facts.get("reason") in ("feature_level", NEEDS_LEADER):
             self._level_warned_at = monotonic()
             left_s = attempts.remaining_s(monotonic())
             _log.warning("retrying for up to %.0f s: %s", left_s, refusal.detail)

@@ -15,11 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ....common.defaults import LOCAL_ADVICE
 from .output import escape_controls
 
 if TYPE_CHECKING:
     from ....client.api.base import Calls
     from ....client.async_client import AsyncClient
+    from ....common.health.status import ClusterInfo
 
 FIRST_CONTACT_S = 5.0
 """Timeout for reaching the first node. Later calls wait longer, to ride out node restarts."""
@@ -252,18 +254,17 @@ async def responding_client[C: "Calls"](
     """
     from ....client.errors import OffsetTrimmed, Unavailable
     from ....client.internal import caller_of
-    from ....common.health.status import is_awaiting_voters
 
     context = click.get_current_context()
     if context.meta.get("strict") and context.params.get("skip_gaps"):
         raise click.UsageError("--strict and --skip-gaps exclude each other")
     async with create_client(kind, server) as client:
         caller_of(client).on_unfit_read = partial(_warn_of_unfit_node, set())
-        awaits_voters = False
+        status = None
         with suppress(Unavailable):  # a node responded; it may become available during retries
-            awaits_voters = is_awaiting_voters(await client.cluster(timeout=FIRST_CONTACT_S))
+            status = await client.cluster(timeout=FIRST_CONTACT_S)
         if (consistency := context.meta.get("consistency")) is not None:
-            await _apply_consistency(client, consistency, awaits_voters=awaits_voters)
+            await _apply_consistency(client, consistency, status)
         try:
             yield client
         except (TypeError, ValueError) as error:
@@ -274,21 +275,29 @@ async def responding_client[C: "Calls"](
             raise
 
 
-async def _apply_consistency(client: Calls, consistency: str, *, awaits_voters: bool) -> None:
+async def _apply_consistency(client: Calls, consistency: str, status: ClusterInfo | None) -> None:
     """Make all reads of the command follow `--consistency`, with one confirmation at most.
 
-    A cluster that `awaits_voters` would give that confirmation, so there each read asks for itself.
+    A cluster that awaits its voters would give that confirmation, so there each read asks.
     """
-    from ....client.errors import ClusterUnreachable, NoLeader, NotCaughtUp
-    from ....client.internal import require_latest_state, set_default_consistency
+    from ....client.errors import Unavailable
+    from ....client.internal import (
+        check_local_reads,
+        require_latest_state,
+        set_default_consistency,
+    )
+    from ....common.health.status import is_awaiting_voters
 
-    if consistency == "local" or awaits_voters:
+    if consistency == "local" and (status is None or status.leader is None):
+        await check_local_reads(client, CONFIRMATION_S)
+    if consistency == "local" or (status is not None and is_awaiting_voters(status)):
         set_default_consistency(client, consistency)
         return
     try:
         await require_latest_state(client)
-    except (NoLeader, NotCaughtUp, ClusterUnreachable) as error:
-        error.add_note(LOCAL_HINT)
+    except Unavailable as error:
+        if LOCAL_ADVICE in error.detail:
+            error.add_note(LOCAL_HINT)
         raise
 
 
