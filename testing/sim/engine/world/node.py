@@ -11,6 +11,7 @@ from typing import Any
 from cute_logger.replication.config import ReplicaConfig
 from cute_logger.replication.engine.assembly import assemble
 from cute_logger.replication.engine.engine import Engine, Host
+from cute_logger.replication.engine.health.clocks import wall_time_of
 from cute_logger.replication.engine.recovery.startup import Recovered, recover
 from cute_logger.replication.errors import DiskFull, Refused
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -311,7 +312,9 @@ class SimNode(Machine):
         """Return the timestamp that the process gives a command, in ms."""
         assert self.process is not None
         stamp_ms, core = int(self.process.writes.wall_ms()), self.process.engine.core
-        if self._continues_earlier_time(stamp_ms) and not self.process.engine.clocks.has_majority:
+        if not self.process.engine.clocks.has_majority and (
+            self._continues_earlier_time(stamp_ms) or self._continues_log(stamp_ms)
+        ):
             return stamp_ms
         # The only voter leads at once, and knows only its own clock until it hears of the others.
         if core.is_leader and len(core.members.newest.voters()) > 1:
@@ -328,6 +331,17 @@ class SimNode(Machine):
         step_back_ms = world.highest_shift_ms - world.wall_shift_ms
         earlier_time_ms = world.wall_ms() + step_back_ms
         return abs(stamp_ms - earlier_time_ms) < step_back_ms
+
+    def _continues_log(self, stamp_ms: int) -> bool:
+        """Return whether the stamp is nearer than the true time to the log's newest timestamp.
+
+        That timestamp was checked in its turn. It is ahead if, for example, one clock was corrected
+        just as another jumped, so that the nodes saw both as wrong. After a restart, only a
+        majority can tell that it is.
+        """
+        assert self.process is not None
+        log_ms = wall_time_of(self.process.recovered.machine)
+        return abs(stamp_ms - log_ms) < abs(self._world.wall_ms() - log_ms)
 
     def enter(self, step: Step, life: int | None = None) -> None:
         """Run `step` inside the node's process, or later if the process is paused.

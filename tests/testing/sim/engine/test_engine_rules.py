@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.replication.state.commands import AppendBatch, CreateStream
+from cute_logger.replication.state.idempotency_keys import body_digest
+from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.wal.segment import WalWriter
 from cute_logger.testing.sim.engine.cluster import Cluster
 from cute_logger.testing.sim.engine.modes import Mode
@@ -16,6 +19,7 @@ from cute_logger.testing.sim.engine.patching import simulated_time_and_randomnes
 from cute_logger.testing.sim.engine.world.node import SimNode
 
 OLD_LEVEL = NEWEST_LEVEL - 1
+DAY_MS = 86_400_000
 
 
 @pytest.fixture
@@ -73,3 +77,33 @@ def test_node_exits_when_its_log_cannot_be_synced(
     world.scheduler.run_until(5)  # the first election writes a term
     assert [each.kind for each in world.checks.violations] == ["a node died"]
     assert repr(error) in world.checks.violations[0].text
+
+
+@pytest.mark.parametrize(
+    ("log_ahead_ms", "has_majority", "violations"),
+    [(DAY_MS, False, []), (0, False, ["a stamp is ahead"]), (DAY_MS, True, ["a stamp is ahead"])],
+)
+def test_stamp_may_be_ahead_only_if_it_follows_the_log_without_a_majority_of_clocks(
+    world: Cluster,
+    monkeypatch: pytest.MonkeyPatch,
+    log_ahead_ms: int,
+    has_majority: bool,
+    violations: list[str],
+) -> None:
+    for node in world.nodes.values():
+        node.start()
+    level_after(world, 5)
+    leader, body = world.leader(), encode_records([Record(b"v")])
+    stamp_ms = world.wall_ms() + log_ahead_ms
+    append = AppendBatch("orders", body, 1, 1, stamp_ms, None, None, None, None, body_digest(body))
+    for command in CreateStream("orders", {}, stamp_ms), append:
+        leader.enter(lambda command=command: leader.submit(command, lambda _: None))
+    level_after(world, 1)
+
+    leader.wall_offset_ms = DAY_MS
+    if not has_majority:
+        next(node for node in world.nodes.values() if node is not leader).kill(power=False)
+    world.scheduler.run_until(world.scheduler.now + 8)
+    monkeypatch.setattr(leader.process.writes, "wall_ms", lambda: world.wall_ms() + DAY_MS)
+    leader.enter(leader.wall_ms)
+    assert [each.kind for each in world.checks.violations] == violations
