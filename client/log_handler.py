@@ -531,11 +531,9 @@ def _reset_in_child() -> None:
 
 
 _flush_handlers = partial(_call_on_handlers, LogHandler._flush_in_hook)
-process_end.add_handlers(
-    Hooks(
-        after_task=_flush_handlers,
-        flush=_flush_handlers,
-        finish=partial(_call_on_handlers, LogHandler._finish),
-    )
+process_end.handlers["handler"] = Hooks(
+    after_task=_flush_handlers,
+    flush=_flush_handlers,
+    finish=partial(_call_on_handlers, LogHandler._finish),
 )
 after_fork(_reset_in_child)

@@ -147,6 +147,8 @@ logging.getLogger("asyncio").addFilter(thread_filter)
 logging.getLogger("concurrent.futures").addFilter(thread_filter)
 
 # After the producers, which log their losses, and again at the last moment.
-process_end.add_producers(Hooks(after_task=_flush_all, before_kill=_flush_all, finish=_flush_all))
-process_end.add_handlers(Hooks(finish=_flush_all))
+process_end.producers["relay"] = Hooks(
+    after_task=_flush_all, before_kill=_flush_all, finish=_flush_all
+)
+process_end.handlers["relay"] = Hooks(finish=_flush_all)
 after_fork(_relays.clear)

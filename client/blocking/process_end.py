@@ -14,7 +14,7 @@ import sys
 import threading
 import weakref
 from _signal import SIGTERM, getsignal  # type: ignore[import-not-found]  # without slow enums
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from multiprocessing import current_process, parent_process, util
 from typing import Any, Final, NamedTuple
@@ -47,25 +47,24 @@ class Hooks(NamedTuple):
 class ProcessEnd:
     """The hooks that run before this process ends.
 
-    Those of producers run first, because they log their losses.
+    Those of producers run first, because they log their losses. Each module sets its own hooks when
+    it is imported. Their order is fixed here, because that of imports changes if they are lazy.
     """
 
     def __init__(self) -> None:
         self.hosts_serve_handlers = False
         """True once a log handler has asked for more than the hooks of a normal exit."""
-        self._producers: list[Hooks] = []
-        self._handlers: list[Hooks] = []
+        self.producers = {"blocking": Hooks(), "asynchronous": Hooks(), "relay": Hooks()}
+        """The hooks of each kind of producer, before those of the kind that it wraps."""
+        self.handlers = {"relay": Hooks(), "handler": Hooks()}
         self._at_shutdown: list[logging.Handler] = []
         self._reset()
         after_fork(self._reset)
         atexit.register(self._on_exit)
 
-    def add_producers(self, hooks: Hooks) -> None:
-        """Add the hooks of a kind of producer; they run before those of the kind that it wraps."""
-        self._producers.insert(0, hooks)
-
-    def add_handlers(self, hooks: Hooks) -> None:
-        self._handlers.append(hooks)
+    def _all_hooks(self) -> Iterator[Hooks]:
+        yield from self.producers.values()
+        yield from self.handlers.values()
 
     def _reset(self) -> None:
         """Start again, as in the child of a fork, which does not run its parent's finalizers."""
@@ -131,7 +130,7 @@ class ProcessEnd:
             join()
             self._on_worker_exit()
 
-        for hooks in self._producers + self._handlers:
+        for hooks in self._all_hooks():
             hooks.flush()  # billiard's processes end without joining threads
         threading._shutdown = join_and_finish  # type: ignore[attr-defined]
 
@@ -150,48 +149,48 @@ class ProcessEnd:
     # --- running the hooks
 
     def _after_task(self) -> None:
-        for hooks in self._producers + self._handlers:
+        for hooks in self._all_hooks():
             hooks.after_task()
 
     def _on_stop_signal(self) -> None:
-        for hooks in self._producers + self._handlers:
+        for hooks in self._all_hooks():
             hooks.on_stop_signal()
 
     def _on_server_end(self, has_signal: bool) -> None:
         if has_signal:
-            _prepare_for_kill(self._producers)
-        _prepare_for_kill(self._handlers)
+            _prepare_for_kill(self.producers.values())
+        _prepare_for_kill(self.handlers.values())
 
     def _on_celery_shutdown(self, **_signal_arguments: object) -> None:
-        _prepare_for_kill(self._producers)  # they stay open for later receivers of the signal
+        _prepare_for_kill(self.producers.values())  # they stay open for later receivers of the signal
         if self.hosts_serve_handlers:
             self._reach_end()
 
     def _on_worker_exit(self) -> None:
-        _finish(self._producers)
+        _finish(self.producers.values())
         if self.hosts_serve_handlers:
             self._reach_end()
 
     def _on_exit(self) -> None:
         notice_fork()
         self._wait_for_shutdown()
-        _finish(self._producers)
+        _finish(self.producers.values())
 
     def _finish_all(self) -> None:
-        _finish(self._producers + self._handlers)  # a later exit hook may have made a producer
+        _finish(self._all_hooks())  # a later exit hook may have made a producer
 
     def _reach_end(self) -> None:
         self.is_reached = True
-        _finish(self._handlers)
+        _finish(self.handlers.values())
 
 
-def _prepare_for_kill(buffers: list[Hooks]) -> None:
+def _prepare_for_kill(buffers: Iterable[Hooks]) -> None:
     for hooks in buffers:
         hooks.flush()
         hooks.before_kill()
 
 
-def _finish(buffers: list[Hooks]) -> None:
+def _finish(buffers: Iterable[Hooks]) -> None:
     for hooks in buffers:
         hooks.finish()
 

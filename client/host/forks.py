@@ -18,6 +18,7 @@ same_process: Final = _cleared_byte or bytearray(1)
 same_process[0] = 1
 
 _hooks: Final[list[Callable[[], None]]] = []
+_reopening_hooks: Final[list[Callable[[], None]]] = []
 _locks: Final[dict[int, threading.RLock]] = {}
 """A lock for each process id, since an inherited one may be held."""
 _running_in: Final[set[int]] = set()
@@ -27,8 +28,16 @@ _owner = process_id()
 
 
 def after_fork(hook: Callable[[], None]) -> None:
-    """Have `hook` called in the child of a fork, after those that were added before it."""
+    """Have `hook` called in the child of a fork, to give up what belongs to the parent.
+
+    The hooks must work in any order, because that of imports changes if they are lazy.
+    """
     _hooks.append(hook)
+
+
+def reopen_after_fork(hook: Callable[[], None]) -> None:
+    """Have `hook` called after all those of `after_fork`, to open what the child needs."""
+    _reopening_hooks.append(hook)
 
 
 def notice_fork() -> None:
@@ -53,7 +62,7 @@ def _run_hooks() -> None:
     pid = process_id()
     try:
         _running_in.add(pid)
-        for hook in _hooks:
+        for hook in _hooks + _reopening_hooks:
             hook()
         _owner = pid
         same_process[0] = 1

@@ -128,11 +128,9 @@ def _report_before_kill() -> None:
         )
 
 
-process_end.add_producers(
-    Hooks(
-        after_task=_check_pool_task,
-        on_stop_signal=_stop_lingering,
-        before_kill=_report_before_kill,
-        finish=report_unclosed,
-    )
+process_end.producers["asynchronous"] = Hooks(
+    after_task=_check_pool_task,
+    on_stop_signal=_stop_lingering,
+    before_kill=_report_before_kill,
+    finish=report_unclosed,
 )

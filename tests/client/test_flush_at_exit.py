@@ -79,6 +79,25 @@ def test_lingering_records_are_sent_at_exit(remote: ScriptedNode, script: str) -
     assert "not acknowledged" not in ended.stderr
 
 
+FORKING = """
+p = Client([sys.argv[1]]).producer("s", linger_ms=60_000)
+p.send("parent")
+if os.fork() == 0:
+    p.send("child")
+else:
+    os.wait()
+"""
+
+
+def test_parent_and_child_send_their_records_if_all_imports_are_lazy(
+    remote: ScriptedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHON_LAZY_IMPORTS", "all")  # has an effect from Python 3.15
+    ended = run_script(FORKING, remote.url)
+    assert remote.values == [b"child", b"parent"], ended.stderr
+    assert "not acknowledged" not in ended.stderr
+
+
 def test_records_unsendable_at_exit_are_reported(remote: ScriptedNode) -> None:
     script = """
 async def send():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 
 import pytest
@@ -35,14 +34,13 @@ async def test_local_read_is_refused_with_the_cause(lonely: Node) -> None:
     assert CAUSE in problem["detail"]
 
 
-async def test_command_that_asks_for_local_does_not_wait_for_a_majority(lonely: Node) -> None:
-    began = time.monotonic()
+async def test_command_that_asks_for_local_does_not_wait(lonely: Node, caplog) -> None:
     done = await cute_here(
         "read", "orders", "--consistency", "local", CUTE_SERVER=lonely.config.http_url
     )
     assert done.code != 0
     assert CAUSE in done.stderr
-    assert time.monotonic() - began < 10  # in simulated time
+    assert "retrying for" not in caplog.text
 
 
 async def test_program_is_told_the_cause_while_it_waits(lonely: Node, caplog) -> None:
