@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack, aclosing, suppress
 
 import aiohttp
 
@@ -23,6 +23,7 @@ READERS_MAX = 300
 """More readers than the largest default room holds, even if the kernel takes most of a page."""
 JOBS = 150
 JOB_BYTES = 1_000
+ELECTION_S = 5
 
 
 @operation(weight=0.2)
@@ -79,15 +80,37 @@ async def _work_on_small_jobs(run: Run, node: str, partition: Partition) -> None
     found: list[tuple[int, int]] = []
     async with asyncio.timeout(DEADLINE_S):
         while len(found) < JOBS:
-            status, taken, _ = await http("POST", url, json=work)
-            expect("the status of a request for small jobs", status, 200)
+            taken = await _exchange_jobs(run, url, work)
             found += [(job["record"]["offset"], job["attempt"]) for job in taken["jobs"]]
             if offsets := [job["record"]["offset"] for job in taken["jobs"]]:
                 work["done"] = [{"lease": taken["lease"], "offsets": offsets}]
     expect("small jobs", sorted(found), [(offset, 1) for offset in range(start, partition.end)])
-    _, reported, _ = await http("POST", url, json=work | {"take": 0})
+    reported = await _exchange_jobs(run, url, work | {"take": 0})
     expect(f"the offset of {group}", reported["offset"], partition.end)
     await run.log.delete_group(group)
+
+
+async def _exchange_jobs(run: Run, url: str, work: dict[str, object]) -> dict:
+    """Send the request, and repeat it only if it was refused during a change of leader.
+
+    A leader that is short of CPU time hands over, even though no fault was injected.
+    """
+    while True:
+        term = (await run.log.cluster()).term
+        status, body, _ = await http("POST", url, json=work)
+        is_refused = status == 503 and body["side_effect"] == "none"
+        if not (is_refused and await _term_ends(run, term)):
+            expect(f"the status of a request for small jobs, {body.get('detail')}", status, 200)
+            return body
+
+
+async def _term_ends(run: Run, term: int) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(ELECTION_S):
+            while (status := await run.log.cluster()).term == term or status.leader is None:
+                await asyncio.sleep(0.1)
+            return True
+    return False
 
 
 async def _copy_checkpoint(run: Run, node: str) -> None:
