@@ -63,6 +63,8 @@ class CellStyle(NamedTuple):
     text: Callable[[str], str]
     number: Callable[[str], str]
     """For a number as JSON writes it."""
+    value: Callable[[str], str]
+    """For a record's whole value, which can be a number or text."""
     title: Callable[[str], str]
 
 
@@ -72,17 +74,24 @@ def quoted(text: str) -> str:
 
 
 def _spreadsheet_number(text: str) -> str:
+    """Leave a number with a fraction to be rounded, since sums skip text. Others may be ids."""
     if len(text) <= DIGITS_MAX and "e" not in text and "E" not in text:  # the usual case
         return text
     found = _NUMBER.fullmatch(text)
-    return text if found and _is_exact(found) else quoted("'" + text)
+    is_kept = found and _is_in_range(found) and (_has_fraction(found) or _is_exact(found))
+    return text if is_kept else quoted("'" + text)
+
+
+def _spreadsheet_value(text: str) -> str:
+    is_number = _NUMBER.fullmatch(text) and not text.isalnum()  # unlike the hash 12e345
+    return _spreadsheet_number(text) if is_number else _spreadsheet_text(text)
 
 
 def _spreadsheet_text(text: str) -> str:
     if text[:1].isalpha() and text.isprintable():  # the usual case
         return quoted("'" + text if _GUESSED_DATE.fullmatch(text) else text)
     if (found := _NUMBER.fullmatch(text)) and found[3] is None:
-        return _spreadsheet_number(text)
+        return _spreadsheet_number(text) if _is_exact(found) else quoted("'" + text)
     if not text.isprintable():  # Gnumeric refuses a file with control characters
         text = _CONTROL.sub(_escaped, text)
     return quoted("'" + text if _would_be_altered(text) else text)
@@ -106,15 +115,25 @@ def _would_be_altered(text: str) -> bool:
     )
 
 
+def _has_fraction(number: re.Match[str]) -> bool:
+    """Return whether a match of `_NUMBER` has a digit other than 0 after its point."""
+    return bool((number[2] or "").strip("0"))
+
+
 def _is_exact(number: re.Match[str]) -> bool:
     """Return whether a spreadsheet keeps all digits of a match of `_NUMBER`."""
+    whole, fraction, _ = number.groups("")
+    return len((whole + fraction.rstrip("0")).lstrip("0")) <= DIGITS_MAX
+
+
+def _is_in_range(number: re.Match[str]) -> bool:
+    """Return whether a match of `_NUMBER` is neither too large nor too small for a spreadsheet."""
     whole, fraction, exponent = number.groups("")
-    digits = (whole + fraction.rstrip("0")).lstrip("0")
-    if len(digits) > DIGITS_MAX or len(exponent) > 5:
+    if len(exponent) > 5:
         return False
     zeros = len(fraction) - len(fraction.lstrip("0"))
     magnitude = int(exponent or 0) + (len(whole) - 1 if whole != "0" else -zeros - 1)
-    return not digits or abs(magnitude) <= _EXPONENT_MAX
+    return not (whole + fraction).strip("0") or abs(magnitude) <= _EXPONENT_MAX
 
 
 def _is_long_number(text: str) -> bool:
@@ -124,5 +143,7 @@ def _is_long_number(text: str) -> bool:
     return sum(map(str.isdigit, text)) > DIGITS_MAX
 
 
-UNCHANGED: Final = CellStyle(quoted, str, quoted)
-FOR_SPREADSHEETS: Final = CellStyle(_spreadsheet_text, _spreadsheet_number, _spreadsheet_title)
+UNCHANGED: Final = CellStyle(quoted, str, quoted, quoted)
+FOR_SPREADSHEETS: Final = CellStyle(
+    _spreadsheet_text, _spreadsheet_number, _spreadsheet_value, _spreadsheet_title
+)

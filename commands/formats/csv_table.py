@@ -154,7 +154,7 @@ class CsvTable:
         elif fields := self._field_cells(value):
             self._put_fields(cells, fields)
         else:
-            self._put(cells, "value", self._style.text(text))
+            self._put(cells, "value", self._style.value(text))
 
     def _put(self, cells: list[str], title: str, cell: str) -> None:
         if title not in self._own_columns:

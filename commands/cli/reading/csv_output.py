@@ -41,7 +41,7 @@ _OPTIONS = (
         "--csv",
         is_flag=True,
         help="Print CSV for a spreadsheet: offset, time, key, and each top-level field of JSON"
-        " values. An apostrophe precedes what would become a formula, or be rounded.",
+        " values. An apostrophe precedes formulas, and ids that would be rounded.",
     ),
     click.option(
         "--fields",

@@ -43,10 +43,18 @@ PLAIN_TEXTS = [
     *("Marc 2", "10.0.0.1", "100-200", "555-1234", "2 apples", "1, 2"),
 ]
 KEPT_NUMBERS = ["-5", "0", "12.50", "-0.001", "123456789012345", "0.000000000000000012"]
-KEPT_JSON_NUMBERS = [*KEPT_NUMBERS, "1e5", "-1.5E-7", "1.500000000000000000", "1e307"]
+COMPUTED_NUMBERS = [
+    *("0.30000000000000004", "-59.970000000000006", "1234567890123456.8", "1e-07"),
+    *("1.2345678901234567e-300", "-1.2345678901234567e+25", "3.3000000000000003E300"),
+]
+KEPT_JSON_NUMBERS = [
+    *KEPT_NUMBERS,
+    *COMPUTED_NUMBERS,
+    *("1e5", "-1.5E-7", "1.500000000000000000", "1e307"),
+]
 GUARDED_JSON_NUMBERS = [
-    *("1234567890123456", "-9007199254740993", "1000000000000000000", "0.30000000000000004"),
-    *("1e400", "1e-400", "0.001e-306"),
+    *("1234567890123456", "-9007199254740993", "1000000000000000000", "9007199254740993.0"),
+    *("1e400", "1e-400", "0.001e-306", "1.2345678901234567e400"),
 ]
 
 
@@ -79,11 +87,20 @@ def test_other_text_is_unchanged(text: str) -> None:
     assert FOR_SPREADSHEETS.text(text) == UNCHANGED.text(text)
 
 
-def test_only_numbers_that_would_be_rounded_become_text() -> None:
+def test_only_long_ids_and_numbers_out_of_range_become_text() -> None:
     assert [*map(FOR_SPREADSHEETS.text, KEPT_NUMBERS)] == KEPT_NUMBERS
     assert [*map(FOR_SPREADSHEETS.number, KEPT_JSON_NUMBERS)] == KEPT_JSON_NUMBERS
     for number in [*GUARDED_JSON_NUMBERS, "1e" + "9" * 5000]:
         assert FOR_SPREADSHEETS.number(number) == f'"\'{number}"'
+
+
+def test_value_that_is_a_computed_number_stays_a_number() -> None:
+    ids = ["12e345", "9007199254740993", "-9007199254740993", "007"]
+    with CsvTable((), is_raw=False, has_streams=False) as table:
+        table.add(Record(each.encode(), timestamp=NOON) for each in COMPUTED_NUMBERS + ids)
+        _, *lines = b"".join(table.pieces()).decode().splitlines()
+    cells = [line.rpartition(",")[2] for line in lines]
+    assert cells == [*COMPUTED_NUMBERS, *(f'"\'{each}"' for each in ids)]
 
 
 @pytest.mark.real
