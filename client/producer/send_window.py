@@ -137,6 +137,7 @@ class SendWindow:
 
     def submit(self, batch: PendingBatch) -> None:
         if self.prefix is not None and self.prefix.refusal is not None:
+            self.prefix.unsent_count += batch.count
             self._fail(batch, self.prefix.refusal)
             return
         self._queue.append(batch)
@@ -381,6 +382,7 @@ class SendWindow:
         """With a `prefix`, refuse the queued batches and all later ones."""
         if self.prefix is not None and self.prefix.refusal is None:
             self.prefix.refusal = refusal
+            self.prefix.unsent_count += sum(batch.count for batch in self._queue)
             while self._queue:
                 self._fail(self._queue.popleft(), refusal)
 

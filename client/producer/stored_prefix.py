@@ -38,5 +38,7 @@ class StoredPrefix(msgspec.Struct):
     """The batches after those, which may be stored. No later record is."""
     refusal: Refused | None = None
     """The error for every record that is not sent; None until the first failure."""
+    unsent_count: int = 0
+    """Number of records that have got `refusal` only because an earlier one has failed."""
     is_tracked: bool = True
     """False once the stream has become a topic, whose batches the producer routes by itself."""

@@ -175,7 +175,7 @@ def _value_advice(text: str) -> str:
     type=parse_resume_point,
     metavar="POINT",
     help="Continue a run that has stopped, at the point that it has printed. A number skips that"
-    " many records.",
+    " many records, unless their keys divide them among partitions.",
 )
 @click.option("--create", is_flag=True, help="Create STREAM if it is missing.")
 @server_option

@@ -130,6 +130,7 @@ class BatchedRun:
     async def _send_portions(
         self, portions: AsyncIterator[Portion], count_more: Counter, signals: StopSignals
     ) -> None:
+        await self._check_bare_count()
         while self._tally.failure is None and signals.number is None:
             portion = None
             async with signals.reading.enforced():
@@ -142,6 +143,19 @@ class BatchedRun:
                 return
             await self._send_portion(portion)
             count_more(len(portion.records), portion.size)
+
+    async def _check_bare_count(self) -> None:
+        """Refuse the user's count of stored records where they need not be the input's first."""
+        start = self._plan.start
+        if not start.count or start.checksum is not None or self._plan.key is not None:
+            return
+        if len((await self._router.route()).partitions) > 1:
+            raise WrongResumePoint(
+                f"--resume: a number does not say which records are stored, since each partition of"
+                f" {self._tally.stream} gets its share at its own pace. Use the point that the"
+                f" earlier run has printed. To skip the first {count_text(start.count, 'record')}"
+                " regardless, remove them from the input"
+            )
 
     def _check_end(self) -> None:
         start = self._plan.start
@@ -265,5 +279,8 @@ class BatchedRun:
         """Close the producers at once; batches in flight get an unknown outcome."""
         for producer in self._producers.values():
             await producer.abort()
-        self._producers = {}
         self._tally.collect()
+        self._tally.mark_unsent(
+            sum(self._sent[name].prefix.unsent_count for name in self._producers)
+        )
+        self._producers = {}

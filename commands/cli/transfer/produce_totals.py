@@ -32,6 +32,8 @@ class ProduceTotals:
     partitions: dict[str, Acknowledged] = field(default_factory=dict)
     refused: int = 0
     unknown: int = 0
+    not_sent: int = 0
+    """Number of records that were read, and held back because an earlier one has failed."""
     failure: CuteError | None = None
     """The first failure; an unknown outcome takes precedence over a refusal."""
     point: ResumePoint | None = None
@@ -85,6 +87,12 @@ class ProduceTotals:
         if self.failure is None or (is_unknown and not isinstance(self.failure, OutcomeUnknown)):
             self.failure = failure
 
+    def mark_unsent(self, count: int) -> None:
+        """Correct the totals for records whose futures have only repeated an earlier failure."""
+        count = min(count, self.refused)  # an interrupted call has registered no future
+        self.refused -= count
+        self.not_sent += count
+
     def stop_at(self, point: ResumePoint | None) -> None:
         """Note that the run has stopped early. Without stored records, a rerun needs no point."""
         if point is None:
@@ -105,12 +113,12 @@ class ProduceTotals:
             ((name, total),) = self.partitions.items()
         facts = asdict(total)
         if as_json:
-            doubts = {"refused": self.refused, "unknown": self.unknown} if self.failure else {}
+            failed = {"refused": self.refused, "unknown": self.unknown, "not_sent": self.not_sent}
             if len(self.partitions) > 1:
                 facts["partitions"] = {key: asdict(each) for key, each in self.partitions.items()}
             if self.point is not None:
                 facts["resume"] = self.point.text
-            print_json({"stream": name, **facts, **doubts})
+            print_json({"stream": name, **facts, **(failed if self.failure else {})})
         elif not (self.found_no_stream and sys.stdout.isatty()):
             texts = ("-" if value is None else str(value) for value in facts.values())
             print(" ".join(f"{name}={text}" for name, text in zip(facts, texts, strict=True)))
@@ -118,9 +126,10 @@ class ProduceTotals:
                 click.echo(f"cute: these are offsets of the partition {name}", err=True)
         if self.failure is not None and not self.found_no_stream:
             upto = "" if total.last_offset is None else f", up to offset {total.last_offset}"
+            unsent = f", {self.not_sent} read but not sent" if self.not_sent else ""
             click.echo(
                 f"cute: {self.count} records acknowledged{upto}; "
-                f"{self.refused} refused, {self.unknown} with unknown outcome",
+                f"{self.refused} refused, {self.unknown} with unknown outcome{unsent}",
                 err=True,
             )
 

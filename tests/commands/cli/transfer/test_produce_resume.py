@@ -267,6 +267,34 @@ async def test_number_skips_any_records(client, shell) -> None:
 
 
 @pytest.mark.real
+@pytest.mark.parametrize("count", [38, len(ROWS)])
+async def test_number_is_refused_for_keys_on_a_topic(client, shell, count: int) -> None:
+    await client.create_stream("orders", partitions=3)
+    done = await shell(f"{KEYED} --resume {count}", csv_of(ROWS))
+    assert (done.code, "Use the point that the earlier run" in done.stderr) == (1, True)
+    assert ("stored 38" in done.stderr, await stored_lines(client)) == (False, [])
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("words", ["orders", "orders --key c7", "orders@1 --rows --key-field id"])
+async def test_number_skips_records_that_go_to_one_partition(client, shell, words: str) -> None:
+    await client.create_stream("orders", partitions=3)
+    lines = [b'{"id": %d}' % number for number in range(5)]
+    assert (await shell(f"produce {words} --resume 3", b"\n".join(lines))).code == 0
+    assert await stored_lines(client) == lines[3:]
+
+
+@pytest.mark.real
+async def test_records_after_a_refused_batch_count_as_not_sent(client, shell) -> None:
+    await client.create_stream("orders", {"max.message.bytes": 200})
+    wrong = LINES.replace(b"\n15\n", b"\n%b\n" % (b"x" * 300))
+    done = await shell("produce orders --batch 10 --json", wrong)
+    totals = json.loads(done.stdout)
+    assert [totals[name] for name in ("count", "refused", "unknown", "not_sent")] == [10, 10, 0, 20]
+    assert "10 refused, 0 with unknown outcome, 20 read but not sent" in done.stderr
+
+
+@pytest.mark.real
 async def test_point_of_a_topic_needs_its_partitions(client, shell) -> None:
     await client.create_stream("orders")
     point = ResumePoint(0, (PartitionPoint(1), PartitionPoint(2)))
