@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from string import ascii_lowercase, ascii_uppercase
 from typing import Any, Final
 
 FIELDS: Final = frozenset(
@@ -17,7 +18,15 @@ _NOT_STORED: Final = {
     "offset": "records get new offsets",
     "index": "records get new Raft indexes",
 }
+TABLE_TITLES: Final = ("offset", "time", "key")
+"""The first columns of the table that `--csv` prints. Only `stream` can precede them."""
+TABLE_REFUSAL: Final = (
+    "it is the header of a table from `--csv`, which does not keep records exactly. To copy them,"
+    " import the output of `cute export` without --csv. For a table of your own, rename its column"
+    " time to timestamp"
+)
 _BY_LETTERS: Final = {name.replace("_", ""): name for name in FIELDS}
+_ASCII_LOWER: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
 
 
 def field_named(column: str) -> str | None:
@@ -29,10 +38,38 @@ def has_value(columns: Iterable[str]) -> bool:
     return any(field_named(each) in ("value", "value_b64") for each in columns)
 
 
+def is_printed_table(columns: Sequence[str]) -> bool:
+    """Return whether a header is that of `cute export --csv` or `cute read --csv`."""
+    start = 1 if columns and columns[0] == "stream" else 0
+    return tuple(columns[start : start + len(TABLE_TITLES)]) == TABLE_TITLES
+
+
+def numbered_names(heading: Sequence[str]) -> list[str]:
+    """Return a different name for each column. If one is repeated, number them as DuckDB does.
+
+    `a,a,A,a_1` becomes `a,a_1,A_2,a_1_1`.
+    """
+    names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
+    if len({*names}) == len(names):
+        return names
+    repeats: dict[str, int] = {}
+    for at, name in enumerate(names):
+        while (folded := name.translate(_ASCII_LOWER)) in repeats:
+            repeats[folded] += 1
+            name = f"{name}_{repeats[folded]}"
+        repeats[folded], names[at] = 0, name
+    return names
+
+
 def record_converter(
     columns: list[str], note: Callable[[str], None]
 ) -> Callable[[dict[str, str]], dict[str, Any]]:
-    """Return the function that makes records of rows. Without a value, they stay as they are."""
+    """Return the function that makes records of rows. Without a value, they stay as they are.
+
+    Raises ValueError for columns that cannot be imported.
+    """
+    if is_printed_table(columns):
+        raise ValueError(TABLE_REFUSAL)
     if columns and not has_value(columns):
         note(f"expected a column named value in the first row, got {columns!r:.200}")
         return dict

@@ -15,6 +15,7 @@ from . import CHUNK_BYTES
 from .columns import has_value
 from .titles import (
     Title,
+    can_be_data,
     find_header_below_groups,
     find_second_header,
     find_title,
@@ -22,12 +23,15 @@ from .titles import (
     lacks_header,
 )
 
+BYTE_ORDER_MARK: Final = "\ufeff"
+"""In files that were joined, it stands before each one's first line."""
 _SEPARATORS: Final = ",;\t|"
-_NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
+_NAME: Final = r'(?:(?:"[^"]*+")++|\w[\w .()/%€&$#-]*)?'
 _HEADING: Final = re.compile(rf"(?=[\w\"]){_NAME}([{_SEPARATORS}]){_NAME}(?:\1{_NAME})*")
-_FOR_EXCEL: Final = re.compile(r'"?sep=(.)"?[\r\n]*')
+FOR_EXCEL: Final = re.compile(r'"?sep=(.)"?[\r\n]*')
 """Matches the `sep=` line with which Excel declares the separator before the CSV header."""
 _QUOTED_CELL: Final = re.compile(rf'(?<![^{_SEPARATORS}\r\n ])"[^"]*+(?>""[^"]*+)*+"')
+_TAB_AS_PADDING: Final = re.compile(r"[,;|] *\t")
 _LINE: Final = re.compile(r"[^\r\n]+")
 
 
@@ -52,6 +56,10 @@ class Layout(NamedTuple):
     """True if a space follows each separator of the header."""
     skipped: int
     """Number of lines that are not part of the table: `sep=`, and a title."""
+    has_title: bool
+    """True if those lines have other text than `sep=`."""
+    header_can_be_data: bool
+    """True if a row that equals the header need not be the header of another file."""
 
 
 def checked_separator(text: str) -> str:
@@ -78,13 +86,15 @@ def read_layout(
     named, skipped = options.separator, 0
     lines = enumerate(iter(lambda: text.readline(CHUNK_BYTES), ""), 1)
     number, first = next((each for each in lines if each[1].strip("\r\n")), (0, ""))
-    if declared := _FOR_EXCEL.fullmatch(first):
+    if declared := FOR_EXCEL.fullmatch(first):
         named, skipped = named or declared[1], number
     if options.header_line is not None:
         skipped = options.header_line - 1
     sample = _read_sample(text, skipped)
     if options.header_line is not None and not (sample and sample[0].strip()):
         raise InvalidRows(f"--header-line: line {options.header_line} is empty or missing")
+    if not named and _is_tsv(sample):
+        named = "\t"
     separator = named or _most_frequent(_first_line(sample) or first)
     is_known = options.header_line is not None or (
         as_records and _begins_with_values(sample, separator)
@@ -102,7 +112,23 @@ def read_layout(
     if (index := find_second_header(sample, separator)) is not None:
         number = skipped + index + 1
         note(f"line {number} looks like a second header or units, and becomes a record")
-    return Layout(separator, not declared and _is_spaced(_first_line(sample), separator), skipped)
+    return Layout(
+        separator,
+        is_spaced=_is_spaced(_first_line(sample), separator),
+        skipped=skipped,
+        has_title=_has_title(text, skipped),
+        header_can_be_data=can_be_data(sample, separator),
+    )
+
+
+def _has_title(text: IO[str], skipped: int) -> bool:
+    """Return whether the skipped lines have text beside `sep=`; leave `text` at its start."""
+    lines = (text.readline(CHUNK_BYTES) for _ in range(skipped))
+    found = any(
+        line.strip(f"{_SEPARATORS} \r\n") and not FOR_EXCEL.fullmatch(line) for line in lines
+    )
+    text.seek(0)
+    return found
 
 
 def _read_sample(text: IO[str], skipped: int) -> list[str]:
@@ -113,7 +139,8 @@ def _read_sample(text: IO[str], skipped: int) -> list[str]:
             break
     beginning = text.read(CHUNK_BYTES)
     text.seek(0)
-    lines = StringIO(beginning, newline="").readlines()
+    unmarked = (line.lstrip(BYTE_ORDER_MARK) for line in StringIO(beginning, newline=""))
+    lines = ["\n" if FOR_EXCEL.fullmatch(line) else line for line in unmarked]
     return lines[:-1] if len(beginning) == CHUNK_BYTES and lines[1:] else lines  # it may be cut
 
 
@@ -129,11 +156,21 @@ def _most_frequent(line: str) -> str:
     return max(_SEPARATORS, key=_unquoted(line).count)
 
 
+def _is_tsv(table: list[str]) -> bool:
+    """Return whether the header and most rows have tabs, which are hardly ever part of a name."""
+    header, *rows = _LINE.findall(_unquoted("".join(table))) or [""]
+    if "\t" not in header.rstrip() or _TAB_AS_PADDING.search(header):
+        return False
+    return sum("\t" in row for row in rows) * 2 > len(rows) or not rows
+
+
 def _choose_separator(table: list[str], as_records: bool) -> str | None:
     """Return the header's separator that most rows agree with; None if it has none.
 
     Raises InvalidRows if several fit equally well.
     """
+    if _is_tsv(table):
+        return "\t"
     header, *rows = _LINE.findall(_unquoted("".join(table))) or [""]
     counts = {each: header.count(each) for each in _SEPARATORS if each in header}
     if as_records:
@@ -214,5 +251,5 @@ def _unquoted(text: str) -> str:
 
 
 def _is_spaced(header: str, separator: str) -> bool:
-    bare = _unquoted(header)
-    return 0 < bare.count(separator) == bare.count(f"{separator} ")
+    _, *names = _unquoted(header).rstrip("\r\n").split(separator)
+    return any(names) and all(name.startswith(" ") for name in names if name)

@@ -21,6 +21,7 @@ from cute_logger.common.units import MiB
 from cute_logger.storage.spooled_merge import SpooledMerge
 
 from . import CHUNK_BYTES
+from .columns import TABLE_TITLES
 from .csv_cells import FOR_SPREADSHEETS, UNCHANGED
 
 FIELDS_MAX: Final = 16_000
@@ -71,7 +72,7 @@ class CsvTable:
         """
         self._is_raw, self._has_streams = is_raw, has_streams
         self._style = UNCHANGED if is_raw else FOR_SPREADSHEETS
-        self._titles = ["stream"] * has_streams + ["offset", "time", "key"]
+        self._titles = ["stream"] * has_streams + [*TABLE_TITLES]
         self._own_columns: dict[str, int] = {}
         self._field_columns: dict[str, int] = {}
         self._name_chars = 0

@@ -6,7 +6,7 @@ import json
 import re
 from typing import Final, NamedTuple
 
-from .columns import FIELDS, field_named, has_value
+from .columns import FIELDS, TABLE_REFUSAL, field_named, has_value, is_printed_table
 from .csv_layout import columns_in
 from .kcat import KCAT_FIELDS
 from .rows import FENCE, first_value, is_commented_json
@@ -44,6 +44,7 @@ _NOT_UTF8: Final = InputFormat("it is not UTF-8", is_rows=True, needs_encoding=T
 _ARRAY: Final = InputFormat("it is an array, not an object", is_rows=True)
 _FENCED: Final = InputFormat("it marks a Markdown code block: remove both such lines", command="")
 _COMMENT: Final = InputFormat("it is a comment, which JSON cannot have: remove it", command="")
+_PRINTED_TABLE: Final = InputFormat(TABLE_REFUSAL, command="")
 
 _ADJACENT: Final = re.compile(rb"\}\r?\{")
 _CONTAINER_LINE: Final = re.compile(rb"[0-9]{4}-[0-9-]{5}T\S+ (stdout|stderr) [FP] ")
@@ -146,5 +147,7 @@ def _format_of_text(line: bytes, *, is_first: bool) -> InputFormat | None:
     names = columns_in(line) if is_first else []
     if not names:
         return PLAIN_TEXT
+    if is_printed_table(names):
+        return _PRINTED_TABLE
     command = "import" if has_value(names) and all(map(field_named, names)) else "produce"
     return InputFormat("it is CSV", command=command, is_rows=True)

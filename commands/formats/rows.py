@@ -5,15 +5,25 @@ from __future__ import annotations
 import csv
 import json
 import re
-from collections import Counter
 from collections.abc import Callable, Iterator
 from io import StringIO
 from typing import IO, Final
 
+from cute_logger.common.units import count_text
+
 from . import CHUNK_BYTES, LINE_BYTES_MAX
-from .columns import has_value, record_converter
-from .csv_layout import NO_OPTIONS, InvalidRows, Layout, LayoutOptions, read_layout
+from .columns import has_value, numbered_names, record_converter
+from .csv_layout import (
+    BYTE_ORDER_MARK,
+    FOR_EXCEL,
+    NO_OPTIONS,
+    InvalidRows,
+    Layout,
+    LayoutOptions,
+    read_layout,
+)
 from .doubts import Doubts
+from .joined_files import RepeatedHeaders
 
 _ROW_CHARS_MAX: Final = LINE_BYTES_MAX
 """Longest CSV row that becomes a value. As JSON it is longer still, and would fit in no record."""
@@ -135,13 +145,16 @@ class _Reader:
     """
 
     def __init__(self, text: IO[str], layout: Layout, *, as_records: bool) -> None:
+        self.layout = layout
+        self.begins_file = False
+        """True if a byte-order mark or `sep=` has preceded the current row."""
         self.line = ""
         self.line_number = layout.skipped
         self._row_chars = 0
         self._row_chars_max = _RECORD_ROW_CHARS_MAX if as_records else _ROW_CHARS_MAX
         for _ in range(layout.skipped):
             text.readline(CHUNK_BYTES)
-        self.rows = self._rows(text, layout.separator, as_records and layout.is_spaced)
+        self.rows = self._rows(text, layout.separator, layout.is_spaced)
 
     def _rows(self, text: IO[str], separator: str, strips_spaces: bool) -> Iterator[list[str]]:
         lines = self._lines(text)
@@ -149,10 +162,11 @@ class _Reader:
         for row in rows:
             self._row_chars = 0
             yield row
+            self.begins_file = False
 
     def _lines(self, text: IO[str]) -> Iterator[str]:
         while line := text.readline(self._row_chars_max - self._row_chars + 1):
-            self.line = line
+            is_first = not self._row_chars
             self.line_number += 1
             self._row_chars += len(line)
             if self._row_chars > self._row_chars_max:
@@ -160,6 +174,14 @@ class _Reader:
                     f"the row in line {self.line_number} exceeds {self._row_chars_max} characters:"
                     " a line break or a closing quote may be missing"
                 )
+            if is_first and line.startswith((BYTE_ORDER_MARK, "sep=", '"sep=')):
+                unmarked = line.lstrip(BYTE_ORDER_MARK)
+                if self.layout.skipped and FOR_EXCEL.fullmatch(unmarked):
+                    self.begins_file, self._row_chars = True, 0
+                    continue
+                self.begins_file |= unmarked != line
+                line = unmarked
+            self.line = line
             yield line
 
 
@@ -181,11 +203,9 @@ def _csv_rows(
 
 def _table_rows(reader: _Reader, note: Callable[[str], None], as_records: bool) -> Iterator[str]:
     heading = next(filter(any if as_records else None, reader.rows), [])
-    names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
-    if twice := [name for name, count in Counter(names).items() if count > 1]:
-        raise InvalidRows(
-            f"duplicate column name {twice[0]!r}: rename one, or add a header if the file has none"
-        )
+    names = numbered_names(heading)
+    if renamed := [name for name, old in zip(names, heading, strict=True) if old and name != old]:
+        note(f"the header repeats names, so these columns are numbered: {renamed!r:.200}")
     padded = [name for name in names if name != name.strip() and f'"{name}"' not in reader.line]
     if padded and not as_records:
         note(
@@ -196,18 +216,16 @@ def _table_rows(reader: _Reader, note: Callable[[str], None], as_records: bool) 
     ends_in_separator = not as_records and len(heading) > 1 and not heading[-1]
     count = empty = 0
     doubts = Doubts(heading)
+    headers = RepeatedHeaders(heading, reader.layout)
     for row in reader.rows:
+        if headers.is_header(row, reader.line_number, begins_file=reader.begins_file):
+            continue
         if len(row) > len(names):
             told = f"the row that ends in line {reader.line_number} has {len(row)} fields"
             raise InvalidRows(f"{told}, but the header has {len(names)}")
         if _is_empty(row, reader.line, names, as_records):
             empty += bool(row) or len(names) == 1
             continue
-        if row == heading and len(row) > 1:
-            raise InvalidRows(
-                f"line {reader.line_number} repeats the header: remove it, or load each file"
-                " separately"
-            )
         doubts.examine(row, reader.line, reader.line_number)
         count += 1
         if ends_in_separator and len(row) == len(names) and not row[-1]:
@@ -215,6 +233,8 @@ def _table_rows(reader: _Reader, note: Callable[[str], None], as_records: bool) 
         yield json.dumps(convert(dict(zip(names, row, strict=False))), ensure_ascii=False)
     for text in doubts.notes():
         note(text)
+    if headers.count:
+        note(f"skipped {count_text(headers.count, 'repeated header')}")
     _note_counts(names, count, empty, note)
 
 
@@ -233,4 +253,4 @@ def _note_counts(names: list[str], count: int, empty: int, note: Callable[[str],
     if names and not count:
         note(f"no rows: the input is only the CSV header {names!r:.100}")
     if empty:
-        note(f"skipped {empty} empty row{'s' if empty > 1 else ''}")
+        note(f"skipped {count_text(empty, 'empty row')}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import dropwhile, islice, pairwise
 from typing import Final, NamedTuple
 
@@ -60,6 +60,8 @@ class _Row(NamedTuple):
     cells: list[str]
     start: int
     """Index of its first line."""
+    is_spaced: bool
+    """True if a space follows one of its separators."""
 
     @property
     def filled(self) -> list[str]:
@@ -115,7 +117,7 @@ def find_header_below_groups(lines: Sequence[str], separator: str) -> int | None
         return None
     first, second, *_ = (row for row in _rows(lines, separator) if row.filled)
     is_complete = _has_only_names(second) and len(second.filled) == len(second.cells)
-    return index if is_complete and len(first.filled) < len(second.filled) else None
+    return index if is_complete and len({*first.filled}) < len({*second.filled}) else None
 
 
 def lacks_header(lines: Sequence[str], separator: str) -> bool:
@@ -127,6 +129,8 @@ def lacks_header(lines: Sequence[str], separator: str) -> bool:
     if not rows:
         return False
     first, *below = rows
+    if len({*first.filled}) < len(first.filled) and _recurs(first, below, range(len(first.cells))):
+        return True  # such as `yes,no,yes`
     # Beside a name that has numbers below it, a number is probably a name too.
     ignored = {None, *_NUMBERS} if _has_quantities(first, below) else {None}
     for column, cell in enumerate(first.cells):
@@ -136,10 +140,47 @@ def lacks_header(lines: Sequence[str], separator: str) -> bool:
     return False
 
 
+def can_be_data(lines: Sequence[str], separator: str) -> bool:
+    """Return whether data may equal the header: it has no name, or heads a list of words."""
+    rows = [row for row in _rows(lines, separator) if row.filled]
+    if not rows or not any(map(_is_name, rows[0].cells)):
+        return True
+    first, *below = rows
+    return len(first.cells) == 1 and not all(_kind_of(row.cells[0]) for row in below)
+
+
 def has_numbered_columns(lines: Sequence[str], separator: str) -> bool:
-    """Return whether only the first row ends in a series of numbers, as a cross table's does."""
+    """Return whether only the first row has a series of numbers, like a cross table or an array."""
     first, *below = (row for row in _rows(lines, separator) if row.filled)
-    return _ends_in_series(first) and sum(map(_ends_in_series, below)) * 2 < len(below)
+    if _ends_in_series(first):
+        return sum(map(_ends_in_series, below)) * 2 < len(below)
+    names = [column for column, cell in enumerate(first.cells) if _is_name(cell)]
+    has_integers = any(all(map(_LABEL.fullmatch, _without_names(row))) for row in below)
+    return (
+        _counts_from_zero(first, at_least=4 if has_integers else 3)
+        and not any(_counts_from_zero(row, at_least=3) for row in below)
+        and not _recurs(first, below, names)
+    )
+
+
+def _without_names(row: _Row) -> list[str]:
+    return [cell.strip() for cell in row.filled if not _is_name(cell)]
+
+
+def _counts_from_zero(row: _Row, *, at_least: int) -> bool:
+    """Return whether a row has only names and 0, 1, 2 and so on, as pandas calls other columns."""
+    cells = _without_names(row)
+    return len(cells) >= at_least and cells == [*map(str, range(len(cells)))]
+
+
+def _recurs(top: _Row, below: Sequence[_Row], columns: Iterable[int]) -> bool:
+    """Return whether the text of `top` in one of these columns is also below it, unlike a name."""
+    return any(
+        row.cells[column : column + 1] == [top.cells[column]]
+        for column in columns
+        if top.cells[column].strip()
+        for row in below
+    )
 
 
 def _ends_in_series(row: _Row) -> bool:
@@ -160,13 +201,19 @@ def _kind_of(cell: str) -> str | None:
 
 
 def _rows(lines: Sequence[str], separator: str) -> list[_Row]:
-    reader, start = csv.reader(lines, delimiter=separator), 0
+    """Return the first rows, without the headers that joined files repeat."""
+    reader, start = csv.reader(lines, delimiter=separator, skipinitialspace=separator != " "), 0
     rows: list[_Row] = []
     for cells in islice(reader, SAMPLE_ROWS):
         if cells or rows:
-            rows.append(_Row(cells, start))
+            rows.append(_Row(cells, start, f"{separator} " in lines[start]))
         start = reader.line_num
-    return rows
+    others = [row for row in rows if row.cells != rows[0].cells]
+    return (
+        [rows[0], *others]
+        if rows and rows[0].filled and any(row.filled for row in others)
+        else rows
+    )
 
 
 def _header_positions(rows: Sequence[_Row]) -> list[int]:
@@ -212,8 +259,7 @@ def _is_header(rows: Sequence[_Row], at: int, *, is_own_separator: bool) -> bool
     if _is_list(rows, at):
         return False
     if is_own_separator:
-        is_prose = any(cell.startswith(" ") for cell in header.cells)  # such as `Smith, John`
-        return has_quantities or (has_gap and not is_prose)
+        return has_quantities or (has_gap and not header.is_spaced)  # unlike `Smith, John`
     # The file can also be one column whose values contain the separator.
     is_regular = all(len(row.cells) == width for row in below)
     return has_quantities and is_regular and (has_gap or len(titles) == 1)
@@ -230,8 +276,7 @@ def _is_list(rows: Sequence[_Row], at: int) -> bool:
 
 def _has_only_names(row: _Row) -> bool:
     names = row.filled
-    is_full = len(names) * 2 > len(row.cells) and len({*names}) == len(names)
-    return is_full and all(map(_is_name, names))
+    return len(names) * 2 > len(row.cells) and all(map(_is_name, names))
 
 
 def _has_quantities(header: _Row, below: Sequence[_Row]) -> bool:

@@ -78,6 +78,9 @@ async def test_import_fails_if_some_of_its_earlier_records_were_removed(node, ru
         ('key,value,headers,b\nk,v,"{""a"":""1""}",2\n', {"a": "1", "b": "2"}, "'b' is stored"),
         ('key, value\n  \nk, "v"\n', {}, "skipped 1 empty row"),
         ("Orders,\nkey,value\nk,v\n", {}, "skipped 'Orders' as a title"),
+        ("key,value,a,a\nk,v,1,2\n", {"a": "1", "a_1": "2"}, "are numbered"),
+        ("key\tvalue\ta, b\nk\tv\t1,5\n", {"a, b": "1,5"}, "'a, b' is stored"),
+        ("offset,timestamp,key,value\n7,2025-01-31T12:00:00Z,k,v\n", {}, "'offset' is not"),
         ("index,key,value\n7,k,v\n", {}, "'index' is not stored"),
         ("key,value,value_b64,timestamp\nk,,dg==,\n", {}, "get the current time"),
     ],
@@ -103,6 +106,22 @@ async def test_import_stores_or_reports_every_column(node, run, text, headers, n
 async def test_import_refuses_ambiguous_columns(node, run, text, reason):
     done = await run("import", "s", "--rows", stdin=text.encode())
     assert (done.code, reason in done.stderr, await values(node)) == (1, True, [])
+
+
+@pytest.mark.parametrize("value", ["01234", None, '{"a \\"b\\"": 1}'])
+@pytest.mark.parametrize(
+    "words", ["export t --csv", "export t,s --csv --raw", "read t --csv --append-time"]
+)
+async def test_import_refuses_a_printed_table_and_takes_the_export(node, run, words, value):
+    record = {"key": "007", "value": value}
+    await run("import", "t", "--create", stdin=json.dumps(record).encode())
+    printed = (await run(*words.split(), stdin=b"")).stdout
+    for options in ((), ("--rows",)):
+        done = await run("import", "s", *options, stdin=printed)
+        assert (done.code, "`cute export` without --csv" in done.stderr) == (1, True), done.stderr
+    await run("import", "s", stdin=(await run("export", "t", stdin=b"")).stdout)
+    (copy,) = (await node.read("s"))["records"]
+    assert record.items() <= copy.items()
 
 
 @pytest.mark.parametrize("command", ["produce", "import"])

@@ -64,7 +64,6 @@ def test_json_values_are_parsed_incrementally(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("saved", "reason"),
     [
-        (b"Kunde;Name;Name\n1;a;b\n", "duplicate column name 'Name'"),
         (b"a,b\n1,2,3\n", "line 2 has 3 fields"),
         (b'a,b\n1,"2\n', "is not valid CSV"),
         (b'[{"a": 1},', "unclosed array"),
@@ -74,7 +73,6 @@ def test_json_values_are_parsed_incrementally(tmp_path: Path) -> None:
         (b"\xef\xbb\xbfa,b\n1,\xe9\n", "it has a byte-order mark"),
         ("a,b\n1,2".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         ("a,b\n1,2".encode("utf-32"), "UTF-32"),
-        (b"a,b\n1,2\na,b\n3,4\n", "line 3 repeats the header"),
     ],
 )
 def test_invalid_input_fails_before_the_first_row_is_output(
@@ -97,6 +95,11 @@ def test_invalid_input_fails_before_the_first_row_is_output(
         ('id,tags;kind\n1,"a;b"\n', {"id": "1", "tags;kind": "a;b"}),
         ('id;size, in\n1;5"\n2;7"\n', {"id": "1", "size, in": '5"'}),
         ("id,a|b|c\n1,x\n", {"id": "1", "a|b|c": "x"}),
+        ("id\ttotal, EUR\nc1\t12,50\n", {"id": "c1", "total, EUR": "12,50"}),
+        ("name, first\tsum,EUR\nDoe, J\t1,5\n", {"name, first": "Doe, J", "sum,EUR": "1,5"}),
+        ("id\tsum,EUR\tnote\nc1\t1,5\n", {"id": "c1", "sum,EUR": "1,5"}),
+        ("Orders\n\nid\ttotal, EUR\nc1\t12,50\n", {"id": "c1", "total, EUR": "12,50"}),
+        ("id,a\tb\n1,x\n", {"id": "1", "a\tb": "x"}),
         ("a,b,c;d\n1,2\n", {"a": "1", "b": "2"}),
         ("sep=;\nid;total, EUR\nc1;12,50\n", {"id": "c1", "total, EUR": "12,50"}),
     ],
@@ -110,11 +113,7 @@ def test_rows_decide_between_the_separators_of_a_header(tmp_path: Path, saved, f
     [
         ("id;total, EUR\nc1;12,50\n", ";", {"id": "c1", "total, EUR": "12,50"}),
         ("id,tags;kind\nx,a;b\n", ",", {"id": "x", "tags;kind": "a;b"}),
-        (
-            "name, first\tsum, EUR\nDoe, J\t1,5\n",
-            "\t",
-            {"name, first": "Doe, J", "sum, EUR": "1,5"},
-        ),
+        ("id,\tname\n1,\tpear\n", ",", {"id": "1", "\tname": "\tpear"}),
         ("id,a|b|c\n1,x|y|z\n", ",", {"id": "1", "a|b|c": "x|y|z"}),
         ("Orders\n\nid;total, EUR\nc1;12,50\n", ";", {"id": "c1", "total, EUR": "12,50"}),
     ],
@@ -130,6 +129,100 @@ def test_separator_that_the_rows_leave_open_must_be_named(
 def test_column_of_values_decides_the_separator_of_an_import(tmp_path: Path) -> None:
     rows = rows_in(tmp_path, b"value;total, EUR\nv;12,50\n", as_records=True)
     assert rows == ['{"value": "v", "headers": {"total, EUR": "12,50"}}']
+
+
+@pytest.mark.parametrize("as_records", [False, True])
+@pytest.mark.parametrize(
+    "saved",
+    [
+        'key, value\nk, "a, b"\nl, " c"\n',
+        '"key", "value"\r\n"k", "a, b"\r\n"l", " c"\r\n',
+        'key;  value;\nk;  a, b;\nl;  " c";\n',
+        'sep=,\nkey, value\nk, "a, b"\nl, " c"\n',
+    ],
+)
+def test_spaces_after_separators_are_dropped(tmp_path, capsys, saved, as_records) -> None:
+    rows = rows_in(tmp_path, saved.encode(), as_records=as_records)
+    assert rows == ['{"key": "k", "value": "a, b"}', '{"key": "l", "value": " c"}']
+    assert capsys.readouterr().err == ""
+
+
+def test_cells_keep_their_spaces_if_the_header_has_none(tmp_path: Path) -> None:
+    assert rows_in(tmp_path, b"a,b\n x, y\n") == ['{"a": " x", "b": " y"}']
+
+
+# ---- repeated names and headers
+
+
+@pytest.mark.parametrize(
+    ("header", "names"),
+    [
+        ("a,a,a", "a,a_1,a_2"),
+        ("a,a,a_1", "a,a_1,a_1_1"),
+        ("a,a_1,a_1,a,a", "a,a_1,a_1_1,a_1_2,a_2"),
+        ("a,A,a", "a,A_1,a_2"),
+        ("é,É,é", "é,É,é_1"),
+        ("a,A", "a,A"),
+    ],
+)
+def test_repeated_names_are_numbered(tmp_path: Path, capsys, header: str, names: str) -> None:
+    cells = [str(number * 7) for number, _ in enumerate(header.split(","))]
+    (row,) = rows_in(tmp_path, f"{header}\n{','.join(cells)}\n".encode())
+    assert json.loads(row) == dict(zip(names.split(","), cells, strict=True))
+    assert ("are numbered" in capsys.readouterr().err) == (header != names)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(
+    ("header", "row", "as_records"),
+    [
+        ("id,name\n", "{},pear\n", False),
+        ('"id, old","name"\r\n', '"{}","pear"\r\n', False),
+        ("id\tname\n", "{}\tpear\n\n", False),
+        ("id, id\n", "{}, pear\n", False),
+        ("sep=;\nid;name\n", "{};pear\n", False),
+        ("country,2019,2020\n", "Peru,{},8\n", False),
+        ("0,1,2,classes\n", "0.5,0.{},0.1,cat\n", False),
+        ("id\n", "{}\n", False),
+        ('"key","value"\r\n', "k,{}\r\n", True),
+    ],
+)
+def test_joined_files_load_as_one(tmp_path, capsys, header, row, as_records, encoding) -> None:
+    parts = [row.format(1) + row.format(2), "", row.format(3)]
+    clean = rows_in(tmp_path, (header + "".join(parts)).encode(), as_records=as_records)
+    notes = capsys.readouterr().err.splitlines()
+    joined = b"".join((header + part).encode(encoding) for part in parts)
+    assert (rows_in(tmp_path, joined, as_records=as_records), len(clean)) == (clean, 3)
+    assert {*capsys.readouterr().err.splitlines()} == {*notes, "cute: skipped 2 repeated headers"}
+
+
+@pytest.mark.parametrize(
+    ("saved", "rows"),
+    [
+        ("name\nAnn\n\ufeffname\nBob\n", [{"name": "Ann"}, {"name": "Bob"}]),
+        ("0,1\n\ufeff0,1\n", []),
+        ("a,b\n\ufeffx,y\n", [{"a": "x", "b": "y"}]),
+        ('a,b\n"\ufeffx","\n\ufeffa,b\n"\n', [{"a": "\ufeffx", "b": "\n\ufeffa,b\n"}]),
+    ],
+)
+def test_byte_order_mark_begins_a_file_only_before_a_row(tmp_path: Path, saved, rows) -> None:
+    assert [*map(json.loads, rows_in(tmp_path, saved.encode(), header_line=1))] == rows
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "reason"),
+    [
+        ("a,b\n1,2\n", "b,a\n3,4\n", "line 3 is another header"),
+        ("a,b\n1,2\n", "\ufeffa,c\n3,4\n", "line 3 is another header"),
+        ("May\na,b\n1,2\n", "June\na,b\n3,4\n", "line 5 repeats the header, perhaps below"),
+        ("0,1,2\n5,3,8\n", "0,1,2\n7,1,1\n", "line 3 repeats the header, but can also be data"),
+    ],
+)
+def test_files_that_cannot_be_joined_load_separately(tmp_path, first, second, reason) -> None:
+    line = 2 if first.startswith("May") else None
+    with pytest.raises(click.ClickException, match=reason):
+        rows_in(tmp_path, (first + second).encode(), header_line=line)
+    assert [len(rows_in(tmp_path, each.encode())) for each in (first, second)] == [1, 1]
 
 
 # ---- titles, lines of spaces, and other lines that are not data
@@ -169,6 +262,8 @@ def test_title_is_skipped_and_named(tmp_path: Path, capsys, title: str, separato
         ("  \n", WORDS.replace(",", ";")),
         (",\n", TABLE),
         ("Account,7\nPeriod,March\n\n", "day,item,price\n2026-01-31,pear,1.5\n"),
+        ("Orders\n", "id,name,name\n1,pear,Birne\n"),
+        ("Orders\n", 'id, name\n1, "pear, green"\n'),
         ("Orders\n", "id;price\n1;2,5\n"),
         ("Orders,,\n", ",item,count\n0,pear,\n1,fig,3\n"),
     ],
@@ -185,6 +280,7 @@ def test_lines_above_the_header_change_no_row(tmp_path: Path, capsys, above, tab
         (f"People,\n{WORDS}".replace("\n", "\n\n"), {"People": "name", "column 2": "city"}, 3, 3),
         ("tags\nred;blue\nold;new\n", {"tags": "red;blue"}, 2, 2),
         ("tags\n\nred;blue\nold;new\n", {"tags": "red;blue"}, 2, 3),
+        ("Sum,Sum\nnet,tax\n1,2\n3,4\n", {"Sum": "net", "Sum_1": "tax"}, 3, 2),
         ("note\nx;y\n1;2\n3;4\nplain\n", {"note": "x;y"}, 4, 2),
         ("city,\nRome,n/a\nOslo,7\n", {"city": "Rome", "column 2": "n/a"}, 2, 2),
         ("Sales,\nregion,2026\nnorth,7\n", {"Sales": "region", "column 2": "2026"}, 2, 2),
@@ -305,7 +401,7 @@ def test_line_of_spaces_in_a_table_is_skipped(tmp_path: Path, capsys) -> None:
         ("a,b\n , \n", False, {"a": " ", "b": " "}, "line 2 has only spaces"),
         # Skipping it would change the idempotency keys of an import that is resumed.
         ("value,key\n  \n", True, {"value": "  "}, "line 2 has only spaces"),
-        ("a, b\n1, 2\n", False, {"a": "1", " b": " 2"}, "keep their spaces: [' b']"),
+        ("a ,b\n1 ,2\n", False, {"a ": "1 ", "b": "2"}, "keep their spaces: ['a ']"),
         ("a\nx\na\n", False, {"a": "a"}, "line 3 repeats the header"),
         ("a,b\nx,2\nTotal,2\n", False, {"a": "Total", "b": "2"}, "line 3 looks like a total"),
         ("a,b\nx,2\n(1 row)\n\n", False, {"a": "(1 row)"}, "line 3 is the only short row"),
@@ -327,6 +423,12 @@ def test_doubtful_row_is_kept_with_a_note(tmp_path, capsys, saved, as_records, r
         ("2026-01-31,#REF!\n2026-02-01,7\n", True),
         ("1,2,3\n4,5,6\n", True),
         ("0,1\n1,5\n", True),
+        ("0,1,2,Ann\n2,7,1,Bob\n", True),
+        ("0,1,2,3,cat\n2,7,1,5,cat\n", True),
+        ("0,1,2,3,Ann\n0,1,2,3,Bob\n", True),
+        ("yes,no,yes\nno,no,yes\n", True),
+        ("7,7,Ann\n8,9,Bob\n", True),
+        ('"Ann", "7"\n"Bob", "8"\n', True),
         ("1,2,3,Ann\n2,7,1,Bob\n", True),
         ("Ann,1990,2005\nBob,1985,2011\n", True),
         ("Ann,08:00,25%\nBob,09:30,5%\n", True),
@@ -352,6 +454,8 @@ def test_header_that_looks_like_data_is_refused(
         "country,code,1990,2000,2024,\nPeru,PE,1999,7,8,\nChile,CL,2001,30,9,\n",
         "country,2020\nPeru,2001\nChile,30\nCuba,512\n",
         "0,1,2\n0.5,0.1,0.3\n0.2,0.4,0.9\n",
+        "0,1,2,3,4,5,6,7,8,9,classes\n3,1,4,1,5,9,2,6,5,3,cat\n2,7,1,8,2,8,1,8,2,8,dog\n",
+        ",0,1,2,classes\n0,0.5,-1e-05,3.0,True\n1,0.2,0.4,0.9,False\n",
         ",0,1\n0,0.5,1.5\n1,2.5,3.5\n",
         "product,36,38,40\nshirt,4,0,6\nskirt,7,12,9\n",
         "metric,25%,50%,99%\nlatency,1,2,8\n",
