@@ -141,12 +141,14 @@ def lacks_header(lines: Sequence[str], separator: str) -> bool:
 
 
 def can_be_data(lines: Sequence[str], separator: str) -> bool:
-    """Return whether data may equal the header: it has no name, or heads a list of words."""
+    """Return whether a row of data may equal the header, as in a list of words or of integers."""
     rows = [row for row in _rows(lines, separator) if row.filled]
-    if not rows or not any(map(_is_name, rows[0].cells)):
+    if not rows:
         return True
     first, *below = rows
-    return len(first.cells) == 1 and not all(_kind_of(row.cells[0]) for row in below)
+    if any(map(_is_name, first.cells)):
+        return len(first.cells) == 1 and not all(_kind_of(row.cells[0]) for row in below)
+    return not _has_only_integers(first) or any(map(_has_only_integers, below))
 
 
 def has_numbered_columns(lines: Sequence[str], separator: str) -> bool:
@@ -155,7 +157,7 @@ def has_numbered_columns(lines: Sequence[str], separator: str) -> bool:
     if _ends_in_series(first):
         return sum(map(_ends_in_series, below)) * 2 < len(below)
     names = [column for column, cell in enumerate(first.cells) if _is_name(cell)]
-    has_integers = any(all(map(_LABEL.fullmatch, _without_names(row))) for row in below)
+    has_integers = any(map(_has_only_integers, below))
     return (
         _counts_from_zero(first, at_least=4 if has_integers else 3)
         and not any(_counts_from_zero(row, at_least=3) for row in below)
@@ -165,6 +167,11 @@ def has_numbered_columns(lines: Sequence[str], separator: str) -> bool:
 
 def _without_names(row: _Row) -> list[str]:
     return [cell.strip() for cell in row.filled if not _is_name(cell)]
+
+
+def _has_only_integers(row: _Row) -> bool:
+    """Return whether the cells of a row that are not names are whole numbers."""
+    return all(map(_LABEL.fullmatch, _without_names(row)))
 
 
 def _counts_from_zero(row: _Row, *, at_least: int) -> bool:

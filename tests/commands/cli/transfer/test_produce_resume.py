@@ -285,6 +285,16 @@ async def test_number_skips_records_that_go_to_one_partition(client, shell, word
 
 
 @pytest.mark.real
+async def test_repeated_headers_do_not_count_as_rows(client, shell) -> None:
+    await client.create_stream("orders", {"max.message.bytes": 200})
+    wrong = [*ROWS[:205], (ROWS[205][0], "x" * 300), *ROWS[206:]]
+    failed = await shell(KEYED, csv_of(wrong[:50]) + csv_of(wrong[50:]))
+    assert "stored 200 rows" in failed.stderr
+    assert (await shell(f"{KEYED} --resume {point_in(failed.stderr)}", csv_of(ROWS))).code == 0
+    assert await stored_rows(client) == ROWS
+
+
+@pytest.mark.real
 async def test_records_after_a_refused_batch_count_as_not_sent(client, shell) -> None:
     await client.create_stream("orders", {"max.message.bytes": 200})
     wrong = LINES.replace(b"\n15\n", b"\n%b\n" % (b"x" * 300))

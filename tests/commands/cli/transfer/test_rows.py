@@ -183,6 +183,7 @@ def test_repeated_names_are_numbered(tmp_path: Path, capsys, header: str, names:
         ("sep=;\nid;name\n", "{};pear\n", False),
         ("country,2019,2020\n", "Peru,{},8\n", False),
         ("0,1,2,classes\n", "0.5,0.{},0.1,cat\n", False),
+        (",0,1\n", "{},0.5,0.1\n", False),
         ("id\n", "{}\n", False),
         ('"key","value"\r\n', "k,{}\r\n", True),
     ],
