@@ -162,7 +162,7 @@ class ProcessEnd:
         _prepare_for_kill(self.handlers.values())
 
     def _on_celery_shutdown(self, **_signal_arguments: object) -> None:
-        _prepare_for_kill(self.producers.values())  # they stay open for later receivers of the signal
+        _prepare_for_kill(self.producers.values())  # later receivers of the signal may use them
         if self.hosts_serve_handlers:
             self._reach_end()
 
