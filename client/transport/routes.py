@@ -49,7 +49,11 @@ class Route:
         return {name: own for name, own in zip(self.partitions, positions, strict=True) if own}
 
 
-_route_from = Decoder(Route)
+route_from = Decoder(Route)
+
+
+def partitioner_path(topic: str) -> str:
+    return wire.build_path("v1", "streams", topic, "partitioner")
 
 
 class _Topic(msgspec.Struct):
@@ -110,11 +114,14 @@ class Routes:
         finally:
             known.lock.release()
 
-    async def look_up(self, topic: str, count: int, deadline: float) -> Route:
-        """Like `for_appends`, for a topic that has `count` partitions now, and for any token."""
+    def note_partitions(self, topic: str, count: int) -> None:
+        """Let the next append request the route, unless that has `count` partitions."""
         known = self.add(topic)
         if known.route is not None and len(known.route.partitions) != count:
             known.requested_at = -inf
+
+    async def look_up(self, topic: str, deadline: float) -> Route:
+        """Like `for_appends`, for any token."""
         try:
             return await self.for_appends(topic, deadline)
         except Forbidden:
@@ -124,10 +131,10 @@ class Routes:
         # Not `writes`: whatever its outcome, no record has been sent.
         call = Call(
             method,
-            wire.build_path("v1", "streams", topic, "partitioner"),
+            partitioner_path(topic),
             {"consistency": "local" if method == "GET" else None},
             leader_first=True,
             tells_timeout=method == "POST",
             hedge="write" if method == "POST" else None,
         )
-        return await self._caller.call(call, Attempts(deadline), _route_from)
+        return await self._caller.call(call, Attempts(deadline), route_from)
