@@ -10,7 +10,7 @@ import msgspec
 from ...common.attempts import IF_STREAM_ID_HEADER
 from ..requests.names import resolve_name
 from ..requests.reads.freshness import LEVEL_TIMEOUT_S
-from ..requests.writes.late_writes import LateWrite, check_after_catching_up, check_streams
+from ..requests.writes.late_writes import Effect, LateWrite, check_after_catching_up, check_streams
 from .bodies import read_body
 from .request import Request
 
@@ -39,7 +39,15 @@ async def _check(request: Request, streams: list[str]) -> None:
     replica, write = request.context.live_replica(), request.write
     if not streams:  # the request is for a whole group
         streams = await replica.groups.streams_of(request.match_info["group"])
-    check_streams(write, streams, effect="creates" if request.traits.only_creates else "any")
-    changes = replica.reads.changes
-    if request.traits.reaches_any_stream and changes.was_any_created(write.stalled_at):
-        raise LateWrite("its destination may have been created since")
+    check_streams(write, streams, effect=_effect_of(request))
+    changes, since = replica.reads.changes, write.stalled_at
+    may_be_replaced = changes.was_any_deleted(since) and changes.was_any_created(since)
+    if request.traits.reaches_any_stream and may_be_replaced:
+        raise LateWrite("its destination may have been recreated since")
+
+
+def _effect_of(request: Request) -> Effect:
+    if request.traits.only_creates:
+        return "creates"
+    # The routes that can remove records are those that take a stream's id.
+    return "any" if request.method == "DELETE" or request.traits.takes_stream_id else "alters"

@@ -34,6 +34,8 @@ class StreamChanges:
         """Called for each creation or deletion, before any request gets a response about it."""
         self._machine: StateMachine
         self._next_id = 0
+        self._retired_ids = 0
+        """The last result of `_count_retired_ids`."""
         self._creations: deque[_Creation] = deque()
         self._deleted_at: OrderedDict[str, float] = OrderedDict()
         self._forgotten_at = -inf
@@ -42,7 +44,8 @@ class StreamChanges:
     def attach(self, machine: StateMachine) -> None:
         """Follow a state that was loaded, and so does not show which streams were deleted."""
         self._machine = machine
-        self._forgotten_at = clock.now()
+        if self._count_retired_ids() != self._retired_ids:
+            self._forgotten_at = clock.now()
         machine.deleted.clear()
         self._record_creations()
 
@@ -60,6 +63,11 @@ class StreamChanges:
             oldest = self._creations.popleft()
             self._creations[0] = self._creations[0]._replace(first_id=oldest.first_id)
         self._next_id = self._machine.next_stream_id
+        self._retired_ids = self._count_retired_ids()
+
+    def _count_retired_ids(self) -> int:
+        """Return the number of used ids that no named stream has. Every deletion raises it."""
+        return self._machine.next_stream_id - len(self._machine.streams)
 
     def _record_deletions(self) -> None:
         now = clock.now()
@@ -82,6 +90,10 @@ class StreamChanges:
     def was_any_created(self, since: float) -> bool:
         """Return whether any stream may have been created after `since`."""
         return self._creations[-1].applied_at > since
+
+    def was_any_deleted(self, since: float) -> bool:
+        """Return whether any stream may have been deleted after `since`."""
+        return max(next(reversed(self._deleted_at.values()), -inf), self._forgotten_at) > since
 
     def was_deleted(self, name: str, since: float) -> bool:
         """Return whether no stream has this name, and one may have had it after `since`."""

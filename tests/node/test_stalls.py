@@ -208,6 +208,26 @@ async def test_harmless_writes_proceed(cluster, at):
             assert await sender.status(request) in (200, 201, 428), request.data[:80]
 
 
+@pytest.mark.parametrize("at", [0, 1], ids=["leader", "follower"])
+async def test_http_writes_that_remove_nothing_reach_a_topic_that_replaces_none(cluster, at):
+    leader, node = cluster[0], cluster[at]
+    removals = {
+        "deletion": http("DELETE", "/v1/streams/orders"),
+        "deletion of an index": http("DELETE", "/v1/streams/orders/indexes/by-key"),
+        **{name: WRITES[name] for name in ("setting", "trim", "attempt")},
+    }
+    others = {"partitioner": http("POST", "/v1/streams/orders/partitioner")}
+    for name, request in (WRITES | others | removals).items():
+        async with connected(node) as sender:
+            async with stalling(node) as stall:
+                await sender.send(request)
+                await stall.begin()
+                await create(leader, partitions=2)
+            expected = [503] if name in removals else [200, 201]
+            assert await sender.status(request) in expected, name
+        await delete(leader)
+
+
 async def test_idle_and_new_connections_are_not_doubted(node):
     async with connected(node) as idle:
         miss_tick(node)
@@ -238,7 +258,7 @@ async def test_request_that_follows_a_response_is_not_doubted(node, monkeypatch)
 async def test_connections_that_were_not_accepted_yet_are_doubted(node, monkeypatch):
     await create(node)
     # The node accepts them at once, so any real recreation would come too late.
-    monkeypatch.setattr(node.replica.reads.changes, "was_created", lambda *_: True)
+    monkeypatch.setattr(node.replica.reads.changes, "was_replaced", lambda *_: True)
     request, address = WRITES["append to a topic"], node.config.http
     senders = [Sender(address) for _ in range(40)]  # more than one round of accepts
     for sender in senders:
@@ -323,7 +343,8 @@ async def test_deletion_of_a_group_spares_its_offsets_in_a_new_stream(node):
     await node.call("GET", "/v1/groups/billing", status=200)
 
 
-async def test_resend_is_refused_if_its_destination_may_be_new(node):
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_resend_is_refused_only_if_its_destination_may_be_replaced(node, is_replaced):
     await create(node, "orders.dead")
     request = http("POST", "/v1/streams/orders.dead/resend", {"offset": 0})
     async with connected(node) as sender:
@@ -331,11 +352,27 @@ async def test_resend_is_refused_if_its_destination_may_be_new(node):
             await sender.send(request)
             await stall.begin()
             await create(node)
-        assert await sender.status(request) == 503
+            if is_replaced:
+                await recreate(node)
+        assert (await sender.status(request) == 503) == is_replaced
+
+
+@pytest.mark.parametrize("route", ["frames", "kafka"])
+async def test_binary_appends_reach_a_stream_that_replaces_none(node, route):
+    request = encode(route, "orders", ["a"])
+    await create(node, "other")
+    with closing(Sender(node.config.http)) as sender:
+        assert await sender.ask(encode(route, "other", ["a"]))
+        async with stalling(node) as stall:
+            await sender.send(request._replace(data=request.data * 3))
+            await stall.begin()
+            await create(node)
+        assert [await sender.status(request) for _ in range(3)] == [200] * 3
+    assert node.replica.reads.stream("orders").high_watermark == 3
 
 
 @pytest.mark.parametrize(("route", "refusal"), [("frames", 503), ("kafka", NOT_LEADER)])
-async def test_binary_appends_are_refused_only_for_a_new_stream(node, route, refusal):
+async def test_binary_appends_are_refused_only_for_a_recreated_stream(node, route, refusal):
     request = encode(route, "orders", ["a"])
     await create(node)
     await create(node, "other")
@@ -351,7 +388,7 @@ async def test_binary_appends_are_refused_only_for_a_new_stream(node, route, ref
     assert node.replica.reads.stream("orders").high_watermark == 1
 
 
-async def test_relayed_append_that_has_waited_at_the_leader_is_refused(cluster):
+async def test_relayed_append_is_refused_at_the_leader_only_for_a_recreated_stream(cluster):
     leader, follower, _ = cluster
     await create(leader)
     request = WRITES["append to a topic"]
@@ -368,8 +405,18 @@ async def test_relayed_append_that_has_waited_at_the_leader_is_refused(cluster):
         assert await sender.status(request) == 503
         assert await sender.ask(request)
 
+        keyed = http("POST", "/v1/streams/fresh/records", {"records": [{"key": "k", "value": ""}]})
+        for partitions in 1, 2:  # an append to a topic waits in a backlog
+            async with stalling(leader) as stall:
+                await sender.send(keyed)
+                await stall.begin()
+                await create(leader, "fresh", partitions)
+            assert await sender.status(keyed) == 200
+            await delete(leader, "fresh")
 
-async def test_python_client_retries_calls_that_share_a_request(node):
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_python_client_retries_calls_that_share_a_request(node, is_replaced):
     await create(node)
     async with AsyncClient(node.config.http_url, timeout=DEADLINE_S) as log:
 
@@ -382,8 +429,10 @@ async def test_python_client_retries_calls_that_share_a_request(node):
             calls = asyncio.gather(*(log.produce("fresh", b"%d" % each) for each in range(8)))
             await stall.begin()
             await create(node, "fresh")
+            if is_replaced:
+                await recreate(node, "fresh")
         assert sorted(receipt.first_offset for receipt in await calls) == list(range(8))
-        assert node.context.traffic.requests[(*FRAMED_APPEND, "5xx")]
+        assert bool(node.context.traffic.requests[(*FRAMED_APPEND, "5xx")]) == is_replaced
 
 
 # ---- Kafka's other requests

@@ -51,6 +51,7 @@ def test_only_later_changes_of_the_same_name_count(node: Node) -> None:
     node.apply(delete("long-gone"))
     since = clock.now()
     assert not node.changes.was_any_created(since)
+    assert not node.changes.was_any_deleted(since)
     node.apply(delete("recreated"), create("recreated"))
     node.apply(create("brief"), delete("brief"))
     node.apply(delete("deleted"))
@@ -59,6 +60,7 @@ def test_only_later_changes_of_the_same_name_count(node: Node) -> None:
     assert [name for name in names if node.changes.was_created(name, since)] == ["recreated"]
     assert [name for name in names if node.changes.was_deleted(name, since)] == ["deleted", "brief"]
     assert node.changes.was_any_created(since)
+    assert node.changes.was_any_deleted(since)
 
 
 def test_only_a_stream_that_follows_a_later_deletion_is_a_replacement(node: Node) -> None:
@@ -91,3 +93,23 @@ def test_snapshot_may_hide_any_deletion_but_no_creation(node: Node) -> None:
     assert not node.changes.was_created("kept", since)
     assert node.changes.was_replaced("new", since)
     assert not node.changes.was_replaced("kept", since)
+
+
+@pytest.mark.parametrize("is_seen", [True, False], ids=["applied", "in a snapshot"])
+def test_creations_alone_replace_nothing(node: Node, is_seen: bool) -> None:
+    node.apply(create("long-gone"), delete("long-gone"))
+    since = clock.now()
+    node.apply(create("first"), is_seen=is_seen)
+    if not is_seen:
+        node.changes.attach(node.machine)
+    assert node.changes.was_created("first", since)
+    assert not node.changes.was_replaced("first", since)
+    assert not node.changes.was_any_deleted(since)
+    assert not node.changes.was_deleted("never", since)
+
+
+def test_snapshot_hides_a_stream_that_came_and_went(node: Node) -> None:
+    since = clock.now()
+    node.apply(create("brief"), delete("brief"), is_seen=False)
+    node.changes.attach(node.machine)
+    assert node.changes.was_deleted("brief", since)

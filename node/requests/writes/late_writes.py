@@ -21,7 +21,8 @@ Effect: TypeAlias = Literal["any", "creates", "alters"]
 """The effect of a write on its stream.
 
 One that `creates` leaves an existing stream as it is, however new that is. One that `alters`
-settings is meant for a stream that exists, so it may reach a new one that replaces none.
+a stream, such as an append, may reach a new one that replaces none: there was no earlier stream
+for which it could have been meant. `any` includes removals, from which every new stream is spared.
 """
 
 

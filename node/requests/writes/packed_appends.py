@@ -62,7 +62,7 @@ class PackedAppends[W: Write]:
         """
         context = self._context
         if context.stalls.has_ended(write.period):
-            check_on_leader(write, sent.stream)
+            check_on_leader(write, sent.stream, effect="alters")
         must_wait = must_wait or (self._is_forwarded and self._needs_routing(sent))
         if needs_turn := must_wait or write.needs_turn(order):
             self._enter(write, sent, order, waited_s)
@@ -110,7 +110,7 @@ class PackedAppends[W: Write]:
                 write.submit(write.held_bytes)
                 if self._is_forwarded and self._needs_routing(sent):
                     append = await route_append(context.live_replica(), append, timeout_s)
-                check_on_leader(write, sent.stream)
+                check_on_leader(write, sent.stream, effect="alters")
                 self._stream = None
                 self.vector.add(append, timeout_s, write)
             except Exception as error:
