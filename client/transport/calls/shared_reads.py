@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from time import monotonic
 from typing import Any, Protocol
 
-from ....common.shared_calls import ALSO_HEADER
+from ....common.shared_calls import ALSO_HEADER, KEEP_REST, REST_HEADER
 from ...errors import CuteError, UnknownKey
 from ...protocol import wire
 from ..links.lifetime import Lifetime
@@ -22,6 +22,7 @@ APART_S = 1.0
 _APART_MAX = 1000
 
 SendCall = Callable[[Call, Attempts, Callable[[Any], Any]], Awaitable[Any]]
+_Calls = dict[asyncio.Future[Any], int | bytes]
 
 
 class ReadForm(Hashable, Protocol):
@@ -94,11 +95,25 @@ class _Reads(SharedRequest[int | bytes, Any]):
         calls = self._waiting()
         if len(calls) < 2:
             return
+        self._attempts.sharing = Sharing(len(calls))
+        try:
+            outcomes = await self._request(calls, KEEP_REST, self._attempts)
+        except CuteError:
+            self._reads.keep_apart(self._form)
+            raise
+        if 2 * sum(not isinstance(each, str | None) for each in outcomes) < len(calls):
+            self._reads.keep_apart(self._form)
+        while (handle := _settle_all(calls, outcomes)) is not None:
+            attempts = Attempts(self._attempts.deadline)
+            attempts.sharing = Sharing(sum(each == handle for each in outcomes))
+            outcomes = await self._request(calls, handle, attempts)
+
+    async def _request(self, calls: _Calls, rest: str, attempts: Attempts) -> list[Any]:
+        """Return the outcomes of `calls`; `rest` is the value of the header `Cute-Rest`."""
         first, *others = calls.values()
         call, decode = self._form.call_for(first), self._form.decode
         also = ",".join([wire.percent_encode(item) for item in others])
-        call.headers = {**call.headers, ALSO_HEADER: also}
-        self._attempts.sharing = Sharing(len(calls))
+        call.headers = {**call.headers, ALSO_HEADER: also, REST_HEADER: rest}
 
         def decode_each(body: Any) -> list[Any]:
             # A node that has not seen the header responds to the first read only.
@@ -106,31 +121,31 @@ class _Reads(SharedRequest[int | bytes, Any]):
             return [_outcome_in(each, decode) for each in bodies]
 
         try:
-            outcomes = await self._reads.send(call, self._attempts, decode_each)
+            outcomes: list[Any] = await self._reads.send(call, attempts, decode_each)
         except UnknownKey as first_only:
-            outcomes = [first_only.with_traceback(None)]
-        except CuteError:
-            self._reads.keep_apart(self._form)
-            raise
-        if 2 * sum(each is not None for each in outcomes) < len(calls):
-            self._reads.keep_apart(self._form)
-        for waiting, outcome in zip(calls, outcomes, strict=False):
-            _settle(waiting, outcome)
+            return [first_only.with_traceback(None)]
+        return outcomes
 
 
 def _outcome_in(body: Any, decode: Callable[[Any], Any]) -> Any:
-    """Return the result or the error in one entry of a response; None for an empty entry."""
-    if body is None:
-        return None
+    """Return the result, error or handle in one entry of a response; None for an empty entry."""
+    if body is None or isinstance(body, str):
+        return body
     if isinstance(body, dict) and "code" in body:
         return wire.problem_error(body.get("status", 0), body, None)
     return decode(body)
 
 
-def _settle(waiting: asyncio.Future[Any], outcome: Any) -> None:
-    if waiting.done():
-        return
-    if isinstance(outcome, CuteError):
-        waiting.set_exception(outcome)
-    else:
-        waiting.set_result(outcome)
+def _settle_all(calls: _Calls, outcomes: list[Any]) -> str | None:
+    """Give the waiting calls their outcomes; return the handle of those that have none yet."""
+    handle = None
+    for waiting, outcome in zip(calls, outcomes, strict=False):
+        if waiting.done():
+            continue
+        if isinstance(outcome, str):
+            handle = outcome
+        elif isinstance(outcome, CuteError):
+            waiting.set_exception(outcome)
+        else:
+            waiting.set_result(outcome)
+    return handle

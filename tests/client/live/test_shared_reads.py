@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -20,10 +21,12 @@ from cute_logger.client import (
 )
 from cute_logger.client.transport.calls import shared_reads, sharing
 from cute_logger.client.transport.links.http import HttpPool
+from cute_logger.node.http import late_reads
 from cute_logger.node.http import shared_reads as node_shared_reads
 from cute_logger.node.requests.admission import access
 from cute_logger.node.requests.admission.time_slices import page_cost_us
 from cute_logger.node.requests.budgets import SMALL_BYTES
+from cute_logger.replication.streams.search.searches import Searches
 from support.activity import ROOT, bearer, with_tokens
 from support.waiting import DEADLINE_S, until
 
@@ -162,6 +165,111 @@ async def test_read_that_waits_delays_no_other(node, log, monkeypatch) -> None:
     await until(lambda: sum(call.done() for call in calls) == len(KEYS) - 1)
     may_finish.set()
     assert [record.key for record in await asyncio.gather(*calls)] == KEYS
+
+
+@pytest.fixture
+def looked_up(monkeypatch: pytest.MonkeyPatch) -> Counter[tuple[str, bytes]]:
+    """The number of look-ups of each key in each partition."""
+    counts, last = Counter[tuple[str, bytes]](), Searches.last
+
+    def counting(self, stream, key, *arguments):
+        counts[stream.name, key] += 1
+        return last(self, stream, key, *arguments)
+
+    monkeypatch.setattr(Searches, "last", counting)
+    return counts
+
+
+@pytest.mark.parametrize("kind", ["stream", "topic", "compressed", "large"])
+async def test_costly_reads_go_alone_before_they_begin(log, sent, looked_up, kind: str) -> None:
+    await log.create_stream("t", partitions=4 if kind == "topic" else 1)
+    if kind == "large":
+        await log.create_index("t", "by-key", on="key")
+    for key in KEYS:
+        records = [Record(b"x" * 70_000, key)] if kind == "large" else [Record(b"x" * 99, key)] * 90
+        await log.produce("t", records, compression="zstd" if kind == "compressed" else None)
+    assert [each.key for each in await asyncio.gather(*(log.get("t", k) for k in KEYS))] == KEYS
+    assert sent == [1, 11] + [1] * 11
+    assert set(looked_up.values()) == {1}
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+async def test_cheap_keys_share_a_request(log, sent, has_index: bool) -> None:
+    await log.create_stream("t")
+    if has_index:
+        await log.create_index("t", "by-key", on="key")
+        await log.produce("t", [Record(b"x" * 99, b"other")] * 1000)
+    await log.produce("t", [Record(b"x", key) for key in KEYS])
+    await asyncio.gather(*(log.get("t", key) for key in KEYS))
+    assert sent == [1, 11]
+
+
+@pytest.mark.parametrize("kind", ["keys", "keys of a topic", "pages"])
+async def test_slow_reads_are_done_once(node, log, sent, monkeypatch, kind: str) -> None:
+    monkeypatch.setattr(node_shared_reads, "WAIT_S", 0.01)
+    monkeypatch.setattr(late_reads, "KEEP_S", DEADLINE_S)
+    await log.create_stream("t", partitions=3)
+    for key in KEYS:
+        await log.produce("t", key, key=key)
+    items, owner, name = [*KEYS, b"missing"], node.replica.indexes, "newest"
+    call = partial(log.get, "s")
+    if kind == "keys of a topic":
+        name, call = "last_in_topic", partial(log.get, "t")
+    elif kind == "pages":
+        items, owner, name = range(13), node.replica.reads, "read"
+        call = partial(log.read, "s", limit=1)
+    expected = await together_and_alone(call, items)
+    read, begun, gates = getattr(owner, name), [], {item: asyncio.Event() for item in items}
+
+    async def slow(stream, item, *arguments, **options):
+        begun.append(item)
+        await gates[item].wait()
+        return await read(stream, item, *arguments, **options)
+
+    monkeypatch.setattr(owner, name, slow)
+    sent.clear()
+    calls = {item: asyncio.create_task(call(item)) for item in items}
+    await until(lambda: len(sent) == 3)  # one alone, the shared one, and the one for its rest
+    await log.produce("s", b"a write meanwhile")
+    for item in reversed(items):
+        gates[item].set()
+        await asyncio.wait([calls[item]])  # while the earlier ones still wait
+    found = await asyncio.gather(*calls.values(), return_exceptions=True)
+    assert [*map(comparable, found)] == [*map(comparable, expected)]
+    assert sorted(begun) == sorted(items)
+
+
+async def test_handle_works_once_for_its_own_request(node, log, monkeypatch) -> None:
+    monkeypatch.setattr(node_shared_reads, "WAIT_S", 0.1)
+    monkeypatch.setattr(late_reads, "KEEP_S", 5)
+    await fill(log, "t")
+    newest, may_finish = node.replica.indexes.newest, asyncio.Event()
+
+    async def slow_for_one(stream, key, as_of):
+        if key == b"k1":
+            await may_finish.wait()
+        return await newest(stream, key, as_of)
+
+    async def ask(rest: str, stream: str = "s") -> list:
+        headers = {"Cute-Also": "k1", "Cute-Rest": rest}
+        path = f"/v1/streams/{stream}/keys?key=k0"
+        return await node.call("GET", path, status=200, headers=headers)
+
+    await asyncio.gather(log.get("s", "k0"), log.get("s", "k1"))
+    monkeypatch.setattr(node.replica.indexes, "newest", slow_for_one)
+    (quick, handle), (_, abandoned) = await ask("keep"), await ask("keep")
+    assert quick["key"] == "k0"
+    may_finish.set()
+    assert await ask(handle, "t") == await ask("unknown") == [None, None]
+    delivered, slow = await ask(handle)
+    assert (delivered, slow["key"]) == (None, "k1")
+    assert await ask(handle) == [None, None]
+
+    monkeypatch.setattr(late_reads, "LATE_MAX", 1)  # a result that waits for its client counts
+    assert await ask("keep") == [None, None]
+    await asyncio.sleep(late_reads.KEEP_S)
+    assert await ask(abandoned) == [None, None]
+    assert None not in await ask("keep")
 
 
 async def test_reads_that_outlast_their_responses_are_bounded(node, log, monkeypatch) -> None:
