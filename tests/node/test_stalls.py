@@ -388,7 +388,9 @@ async def test_binary_appends_are_refused_only_for_a_recreated_stream(node, rout
     assert node.replica.reads.stream("orders").high_watermark == 1
 
 
-async def test_relayed_append_is_refused_at_the_leader_only_for_a_recreated_stream(cluster):
+async def test_relayed_append_is_refused_at_the_leader_only_for_a_recreated_stream(
+    cluster, monkeypatch
+):
     leader, follower, _ = cluster
     await create(leader)
     request = WRITES["append to a topic"]
@@ -405,14 +407,16 @@ async def test_relayed_append_is_refused_at_the_leader_only_for_a_recreated_stre
         assert await sender.status(request) == 503
         assert await sender.ask(request)
 
-        keyed = http("POST", "/v1/streams/fresh/records", {"records": [{"key": "k", "value": ""}]})
-        for partitions in 1, 2:  # an append to a topic waits in a backlog
+        # A follower relays only to streams that it knows, so they cannot be created in the stall.
+        await create(leader, "topic", partitions=2)
+        await follower.replica.reads.barrier(timeout_s=DEADLINE_S)
+        monkeypatch.setattr(leader.replica.reads.changes, "was_created", lambda *_: True)
+        keyed = http("POST", "/v1/streams/topic/records", {"records": [{"key": "k", "value": ""}]})
+        for each in request, keyed:  # an append to a topic waits in a backlog
             async with stalling(leader) as stall:
-                await sender.send(keyed)
+                await sender.send(each)
                 await stall.begin()
-                await create(leader, "fresh", partitions)
-            assert await sender.status(keyed) == 200
-            await delete(leader, "fresh")
+            assert await sender.status(each) == 200
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
