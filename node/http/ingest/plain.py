@@ -63,7 +63,7 @@ async def append_plain(request: Request, query: AppendQuery, kind: str) -> web.S
     if len(batches) == 1 and request.context.live_replica().status.is_leader:
         packed = msgspec.structs.replace(query, key_field=UNSET, time_field=UNSET)
         with suppress(NotLeader, NoLeader):  # nothing was written; `append_all` finds the leader
-            check_on_leader(request.write, stream)
+            check_on_leader(request.write, stream, effect="alters")
             return await append_records(request, packed, batches[0])
     if len(batches) > 1 and query.key_field is not UNSET and request.target.is_bare:
         await _check_one_partition(request, query, batches)
