@@ -6,6 +6,7 @@ The format string of an event is constant; its facts are the `extra` fields of t
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import errno
 import logging
@@ -20,6 +21,7 @@ import msgspec
 
 from ..common.platforms import descriptor_path
 from ..common.rate_limit import RATE_LIMITED
+from .log_queue import LogQueue
 
 logger = logging.getLogger(__name__)
 
@@ -30,12 +32,42 @@ _EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _STANDARD: Final = frozenset(
     [*vars(logging.makeLogRecord({})), "message", "asctime", "taskName", RATE_LIMITED]
 )
+_queue: LogQueue | None = None
+
+
+def queue_stderr() -> None:
+    """Pass all that this process writes to stderr through a `LogQueue`, until it exits.
+
+    A regular file has no reader to wait for. It gets each line at once, so that a kill loses none.
+    """
+    global _queue
+    try:
+        descriptor = sys.stderr.fileno()
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            return
+    except AttributeError, OSError:  # it is closed, or not a file
+        return
+    _queue = LogQueue(descriptor)
+    sys.stderr = _queue.text_stream()
+    atexit.register(drain_stderr)
+
+
+def drain_stderr() -> None:
+    """Wait briefly for the queued lines to be written, just before the process exits."""
+    if _queue is not None:
+        _queue.drain()
+
+
+def dropped_lines() -> int:
+    """Return the number of lines that were dropped because stderr was not read."""
+    return 0 if _queue is None else _queue.dropped
 
 
 def configure_logging(level: str, log_format: str) -> None:
     """Log to stderr at `level` and above. Only node processes call this function."""
-    handler = logging.StreamHandler(sys.stderr)
-    handler.addFilter(RateLimit())
+    handler = _queue or logging.StreamHandler(sys.stderr)
+    if not handler.filters:  # the queue outlasts a reload
+        handler.addFilter(RateLimit())
     handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
     logging.basicConfig(level=level.upper(), handlers=[handler, LAST_LINES], force=True)
     logging.getLogger("asyncio").setLevel(logging.WARNING)

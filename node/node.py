@@ -32,7 +32,7 @@ from .config import ConfigError, NodeConfig
 from .http.handlers.health import why_not_ready
 from .http.leader_pool import limit_tls_reads
 from .http.status import assessed_status
-from .logs import LogFiles, LoopErrors
+from .logs import LogFiles, LoopErrors, drain_stderr
 from .platforms import maximize_file_limit
 from .reload import reload, watch_root_tokens
 from .replica_settings import replica_config
@@ -293,5 +293,5 @@ def _on_replica_failure(failed: asyncio.Future[BaseException]) -> None:
 
 def _exit(status: int) -> NoReturn:
     """End the process without waiting for its threads: one may be stuck in disk I/O."""
-    logging.shutdown()
+    drain_stderr()
     os._exit(status)

@@ -1,7 +1,9 @@
 from __future__ import annotations
 
 import errno
+import json
 import logging
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +12,7 @@ from typing import Any
 import pytest
 
 from cute_logger.common.rate_limit import rate_limited
+from cute_logger.node.log_queue import QUEUED_LINES_MAX
 from cute_logger.node.logs import (
     LINES_KEPT,
     QUIET_S,
@@ -42,6 +45,70 @@ def test_log_file_is_reopened_after_rotation(tmp_path: Path) -> None:
         subprocess.run([sys.executable, "-c", ROTATED], cwd=tmp_path, stderr=log, check=True)
     assert (tmp_path / "node.log.1").read_text() == "before\n"
     assert (tmp_path / "node.log").read_text() == "after\n"
+
+
+FLOOD = """
+import logging, sys, threading, warnings
+from cute_logger.node import log_queue, logs
+logs.queue_stderr()
+logs.configure_logging("info", "text")
+logs.configure_logging("info", "json")
+for number in range(2 * log_queue.QUEUED_LINES_MAX):
+    logging.info("line", extra={"number": number})
+"""
+READ_LATE = """
+log_queue.DRAIN_S = 60
+print(logs.dropped_lines(), flush=True)
+logging.critical("last")
+"""
+OTHER_OUTPUT = """
+warnings.warn("a warning")
+print("text", file=sys.stderr, flush=True)
+logging.info("%d", "a wrong argument")
+thread = threading.Thread(target=lambda: 1 / 0)
+thread.start()
+thread.join()
+class Late:
+    def __del__(self): 1 / 0
+Late()
+sys.modules["logging"].late = Late()
+raise ValueError
+"""
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_lines_beyond_the_queue_are_counted_and_the_last_ones_kept(is_blocking: bool) -> None:
+    reading, writing = os.pipe()
+    os.set_blocking(writing, is_blocking)
+    command = [sys.executable, "-c", FLOOD + READ_LATE]
+    with (
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=writing) as child,
+        open(reading) as pipe,
+    ):
+        os.close(writing)
+        dropped = int(child.stdout.readline())
+        *lines, last = map(json.loads, pipe)
+    numbers = [each["number"] for each in lines if each["event"] == "line"]
+    reported = sum(each["lines"] for each in lines if each["event"] != "line")
+    assert 0 < dropped <= reported == 2 * QUEUED_LINES_MAX - len(numbers)
+    assert numbers == sorted(set(numbers))
+    assert (numbers[-1], last["event"]) == (2 * QUEUED_LINES_MAX - 1, "last")
+
+
+@pytest.mark.real
+def test_warnings_and_tracebacks_do_not_wait_for_stderr() -> None:
+    reading, writing = os.pipe()
+    with open(reading), open(writing, "w") as pipe:
+        done = subprocess.run([sys.executable, "-c", FLOOD + OTHER_OUTPUT], stderr=pipe, timeout=60)
+    assert done.returncode == 1
+
+
+@pytest.mark.real
+def test_the_traceback_of_a_crash_passes_the_queue() -> None:
+    program = "from cute_logger.node.logs import queue_stderr; queue_stderr(); raise KeyError('é')"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True)
+    assert done.stderr.decode().endswith("KeyError: 'é'\n")
 
 
 class Loop:

@@ -6,8 +6,8 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -43,8 +43,7 @@ async def process(
         *flags.split(),
         "--log-format=json",
         *([] if waits else ["--bootstrap-wait=0s"]),
-        stderr=asyncio.subprocess.PIPE,
-        **options,
+        **{"stderr": asyncio.subprocess.PIPE} | options,
     )
     try:
         yield started
@@ -169,6 +168,44 @@ async def test_a_disk_that_fails_ends_the_process_with_status_70(tmp_path, ports
         status, logged = await ended(started)
     assert status == 70
     assert logged[-1]["event"] == "the replica failed"
+
+
+@pytest.fixture
+def stalled() -> Iterator[int]:
+    """The writing end of a pipe that is full, and that nobody reads."""
+    unread, descriptor = os.pipe()
+    os.set_blocking(descriptor, False)
+    with suppress(BlockingIOError):
+        while True:
+            os.write(descriptor, b"\n" * 512)
+    os.set_blocking(descriptor, True)
+    yield descriptor
+    os.close(unread)
+    os.close(descriptor)
+
+
+@pytest.mark.parametrize("status", [0, 70])
+async def test_a_node_serves_and_exits_while_stderr_is_not_read(
+    tmp_path, ports, stalled, status
+) -> None:
+    base_url = f"http://127.0.0.1:{ports[0]}"
+    async with (
+        aiohttp.ClientSession() as session,
+        process(tmp_path / "n1", ports, stderr=stalled) as started,
+        asyncio.timeout(DEADLINE_S),
+    ):
+        await ready(session, base_url)
+        async with session.put(f"{base_url}/v1/streams/orders") as response:
+            assert response.status == 201
+        async with session.get(f"{base_url}/metrics") as response:
+            assert "cute_stderr_lines_dropped_total 0" in await response.text()
+        if status:
+            resource.prlimit(started.pid, resource.RLIMIT_FSIZE, (1, 1))
+            with pytest.raises(aiohttp.ClientError):
+                await session.put(f"{base_url}/v1/streams/lost")
+        else:
+            started.terminate()
+        assert await started.wait() == status
 
 
 def open_files(pid: int) -> int:

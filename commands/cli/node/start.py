@@ -257,7 +257,7 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig], notes: Sequence[str
 
     with quick_imports():
         from cute_logger.node.event_loop import new_event_loop
-        from cute_logger.node.logs import configure_logging
+        from cute_logger.node.logs import configure_logging, queue_stderr
         from cute_logger.node.node import run_node
         from cute_logger.node.preload import preload
 
@@ -266,9 +266,6 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig], notes: Sequence[str
 
         preload()
 
-    configure_logging(config.log_level, config.log_format)
-    for note in notes:
-        logging.getLogger(__name__).warning(note)
     # A log write completes on a thread, which needs the GIL three times, and would wait for
     # 5 ms each time while the event loop is busy.
     sys.setswitchinterval(0.001)
@@ -276,6 +273,10 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig], notes: Sequence[str
     gc_tuning.tune_collector()
     # What one thread frees, the others could not reuse. They take turns at the GIL in any case.
     use_one_heap()
+    queue_stderr()
+    configure_logging(config.log_level, config.log_format)
+    for note in notes:
+        logging.getLogger(__name__).warning(note)
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(run_node(config, read))
 
