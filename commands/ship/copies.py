@@ -11,7 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from .files import DISTINCT_BYTES, DISTINCT_HEADS, LogFile, are_related
+from .files import DISTINCT_HEADS, LogFile, are_related, is_distinct_match, namesakes
 
 _ORIGINALS_MAX: Final = 16
 """Most files with the same beginning that a new file is compared with."""
@@ -36,18 +36,23 @@ class Copies:
         """Return the `new` files to send now. `known` are the files that have a position."""
         earlier, self.waiting = self.waiting, {}
         by_head: dict[int, deque[LogFile]] = defaultdict(lambda: deque(maxlen=_ORIGINALS_MAX))
+        short_by_name: dict[tuple[str, str], list[LogFile]] = defaultdict(list)
 
         def add_original(file: LogFile) -> None:
             if len(file.heads()) >= DISTINCT_HEADS:
                 for head in file.heads():
                     by_head[head].append(file)
+            elif file.heads():
+                short_by_name[file.folder, file.basename].append(file)
 
         if any(each.heads() for each in new):
             for file in sorted(known, key=lambda each: each.written_at):
                 add_original(file)
         kept = []
         for file in sorted(new, key=_originals_first):
-            alike = by_head[file.heads()[-1]] if file.heads() else ()
+            alike = [*by_head[file.heads()[-1]]] if file.heads() else []
+            for name in sorted(namesakes(file.basename)):
+                alike += short_by_name.get((file.folder, name), ())
             others = [each for each in alike if not are_related(file.basename, each.basename)]
             if any(_are_one_log(file, each) for each in others):
                 continue
@@ -81,7 +86,11 @@ def _originals_first(file: LogFile) -> tuple[bool, int, bool, float]:
 def _are_one_log(new: LogFile, other: LogFile) -> bool:
     """Return whether one file was copied to the other, and then deleted."""
     for copy, original in ((new, other), (other, new)):
-        if original.is_deleted and copy.is_prefix_of(original) and copy.length() >= DISTINCT_BYTES:
+        if (
+            original.is_deleted
+            and copy.is_prefix_of(original)
+            and is_distinct_match(copy.length(), copy, original.listed.path)
+        ):
             lacks_late_lines = copy is new and copy.written_at < original.written_at
             if copy.is_gzip or lacks_late_lines or copy.length() == original.length():
                 return True

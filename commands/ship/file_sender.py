@@ -8,7 +8,7 @@ import re
 import resource
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NoReturn, Protocol
 from zlib import crc32
@@ -234,7 +234,11 @@ class FileSender(ResumingSender):
                 raise FileChanged  # the listing may have missed a file that was being renamed
             if not (is_fresh or self._positions.is_current()):
                 raise FileChanged
-        if self._open_neighbours(lost, listing, by_content=True):
+        successors = {
+            known.id: file for file, known in wanted.items() if known and _has_replaced(file, known)
+        }
+        replaced = [self._positions.by_id[each] for each in successors]
+        if self._open_neighbours([*lost, *replaced], listing, successors, by_content=True):
             raise FileChanged
         for position in lost:
             absent_since = position.absent_since or time.time()
@@ -253,14 +257,21 @@ class FileSender(ResumingSender):
         names = {*self._patterns, *(each.name for each in listing.values())}
         own = [each for each in self._positions.by_id.values() if os.fsdecode(each.name) in names]
         self._began_at = min([self._began_at, *(each.since for each in own)])
-        self._open_neighbours([each for each in own if each.offset], listing, by_content=False)
+        sent = [each for each in own if each.offset]
+        self._open_neighbours(sent, listing, {}, by_content=False)
 
     def _open_neighbours(
-        self, positions: list[Position], listing: dict[tuple[int, int], Listed], *, by_content: bool
+        self,
+        positions: list[Position],
+        listing: dict[tuple[int, int], Listed],
+        successors: Mapping[str, LogFile],
+        *,
+        by_content: bool,
     ) -> bool:
         """Open the unlisted files that continue these positions, and those rotated after them.
 
-        Return whether there are any.
+        `successors` are the files that begin like the ones they have replaced, by position id.
+        Return whether any file was opened.
         """
         count, sent = len(self._files), listing.keys() | self._files.keys()
         for folder, wanted in by_folder(positions).items():
@@ -269,7 +280,7 @@ class FileSender(ResumingSender):
             for position in wanted:
                 file = neighbours.renamed(position)
                 if file is None and by_content:
-                    file = neighbours.copy(position, self._writers)
+                    file = neighbours.copy(position, self._writers, successors.get(position.id))
                 if file is not None and file.key not in self._files:
                     found.append((position, file))
                     self._open_continuation(file, position)
@@ -528,6 +539,11 @@ def _is_sent(file: LogFile, position: Position) -> bool:
 
 def _has_moved(file: LogFile, position: Position | None) -> bool:
     return position is not None and os.fsdecode(position.path) != file.listed.path
+
+
+def _has_replaced(file: LogFile, position: Position) -> bool:
+    """Return whether the file is a new one at the path of a position's file."""
+    return file.is_listed and file.inode != position.inode and not _has_moved(file, position)
 
 
 def _logs_of(file: LogFile) -> set[tuple[str, str]]:

@@ -35,6 +35,9 @@ _ROTATIONS: Final = [
     re.compile(rf"(?:{_DATE}|\.\d{{1,3}})(?=\.[a-z]+$)"),
 ]
 """The parts that rotation adds to a name: app.log.1.gz, app.log-20260131, app-2026-01-31.log."""
+_STAMP: Final = re.compile(r"(?=(?:(?<![._-])[._-]+\d|(?<!\d)\d{6})[\d._:TZ-]*(\.[a-z]+|)$)")
+"""Each place from which a name has only numbers or a date, and then its extension."""
+_LEADING_STAMP: Final = re.compile(r"^\d[\d._:TZ-]*[._-]")
 
 
 class FileChanged(Exception):
@@ -63,6 +66,26 @@ def family(name: str) -> frozenset[str]:
 
 def are_related(name: str, other: str) -> bool:
     return not family(name).isdisjoint(family(other))
+
+
+@lru_cache(maxsize=1 << 15)
+def namesakes(name: str) -> frozenset[str]:
+    """Return the logs after which a file may be named: app.log for app-1.log.gz or app.log.bak.
+
+    Unlike `origins`, these prove nothing without equal content: app-2.log may be another log.
+    """
+    plain = name.removesuffix(".gz")
+    names = {plain, os.path.splitext(plain)[0], _LEADING_STAMP.sub("", plain)}
+    for stamp in _STAMP.finditer(plain):
+        stem, extension = plain[: stamp.start()], stamp[1]
+        names |= {stem + extension, stem + (extension or ".log")}
+    return frozenset(names - {name})
+
+
+def is_distinct_match(size: int, copy: LogFile, original_path: str) -> bool:
+    """Return whether `size` equal bytes identify a copy. A few do only together with its name."""
+    folder, name = os.path.split(original_path)
+    return size >= DISTINCT_BYTES or (copy.folder == folder and name in namesakes(copy.basename))
 
 
 def head_checksums(data: bytes) -> list[int]:

@@ -22,6 +22,7 @@ from .files import (
     LogFile,
     are_related,
     family,
+    is_distinct_match,
     list_files,
     origins,
 )
@@ -111,7 +112,9 @@ def _inherit(file: LogFile, position: Position) -> Position | None:
     is_same_log = file.listed.name == os.fsdecode(position.name)
     if file.is_deleted and is_same_log and position.offset >= DISTINCT_BYTES:
         return position  # another process has continued in a copy
-    is_likely = is_rotation or file.listed.path == path or position.offset >= DISTINCT_BYTES
+    is_likely = (
+        is_rotation or file.listed.path == path or is_distinct_match(position.offset, file, path)
+    )
     return position if is_likely and not is_on_disk(position, in_its_inode=True) else None
 
 
@@ -127,7 +130,9 @@ def _inherit_part(file: LogFile, position: Position) -> Position | None:
     ):
         is_slow = file.is_gzip or file.length() >= CHECKED_BYTES
         is_older = age_s >= -_LAST_WRITE_S if is_slow else age_s > 0
-        is_copy = is_older and not position.is_retired and file.length() >= DISTINCT_BYTES
+        is_copy = (
+            is_older and not position.is_retired and is_distinct_match(file.length(), file, path)
+        )
     else:
         return None
     if not file.is_unchanged():  # it was still being copied

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Final
 
 from ..platforms.log_files import Writers
-from .files import DISTINCT_BYTES, DISTINCT_HEADS, FileChanged, Listed, LogFile
+from .files import DISTINCT_BYTES, DISTINCT_HEADS, FileChanged, Listed, LogFile, namesakes
 from .identity import holds, is_part_of
 from .positions import Position, Positions
 
@@ -58,14 +58,22 @@ class Neighbours:
         file = self._read(path, since=0) if path else None
         return file if file and file.inode == position.inode and _holds(file, position) else None
 
-    def copy(self, position: Position, writers: Writers) -> LogFile | None:
-        """Return the longest finished copy of a position's file."""
-        if position.offset < DISTINCT_BYTES:
-            return None
+    def copy(
+        self, position: Position, writers: Writers, successor: LogFile | None
+    ) -> LogFile | None:
+        """Return the longest finished copy of a position's file.
+
+        `successor` has replaced that file and begins alike; a copy then needs lines that it lacks.
+        """
+        if position.offset >= DISTINCT_BYTES:
+            alike = self._by_head.get(position.heads[DISTINCT_HEADS - 1], [])
+        else:
+            alike = self._named_after(os.path.basename(os.fsdecode(position.path)))
         copies = [
             file
-            for file in self._by_head.get(position.heads[DISTINCT_HEADS - 1], ())
+            for file in alike
             if _holds(file, position)
+            and not (successor and file.is_prefix_of(successor))
             and not any(_holds(file, each) for each in self._positions.in_inode(file.inode))
             and not file.has_writer(writers)
         ]
@@ -112,14 +120,34 @@ class Neighbours:
         file.listed = Listed(path, name, is_sibling=True, version=file.version)
         return True
 
+    def _named_after(self, name: str) -> list[LogFile]:
+        """Return the files that are named after a log, unless another log's name is closer."""
+        return [
+            file
+            for file in self._by_namesake.get(name, ())
+            if not any(
+                len(other) > len(name) and os.path.exists(os.path.join(self._folder, other))
+                for other in namesakes(file.basename)
+            )
+        ]
+
+    @cached_property
+    def _by_namesake(self) -> dict[str, list[LogFile]]:
+        found = defaultdict(list)
+        for file in self._recent_files:
+            for name in namesakes(file.basename):
+                found[name].append(file)
+        return found
+
     @cached_property
     def _by_head(self) -> dict[int, list[LogFile]]:
         found = defaultdict(list)
-        for file in self._recent_files():
+        for file in self._recent_files:
             if len(file.heads()) >= DISTINCT_HEADS:
                 found[file.heads()[DISTINCT_HEADS - 1]].append(file)
         return found
 
+    @cached_property
     def _recent_files(self) -> list[LogFile]:
         """Return the files that may be copies. One that vanishes may have got another name."""
         for _ in range(_SCANS_MAX):

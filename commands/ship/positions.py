@@ -26,7 +26,7 @@ from cute_logger.client.record import Record
 from cute_logger.client.sync_client import Client
 
 from .boots import Boots
-from .files import DISTINCT_HEADS, LogFile, family
+from .files import DISTINCT_HEADS, LogFile, family, namesakes
 
 CHANGES_MAX: Final = 99
 """Positions in one transaction. An append takes 100 conditions."""
@@ -133,8 +133,11 @@ class Positions:
         return self._find([inode])
 
     def resembling(self, file: LogFile, taken: Container[str] = ()) -> list[Position]:
-        """Return the positions that share a file's first KiB or its family, the furthest first."""
-        return self._find(_likeness(file.basename, file.heads()), taken) if file.version[0] else []
+        """Return the positions that share a file's first KiB or its name, the furthest first."""
+        if not file.version[0]:
+            return []
+        names = [f"/{each}" for each in sorted(namesakes(file.basename))]
+        return self._find([*_likeness(file.basename, file.heads()), *names], taken)
 
     def _find(self, keys: list[str | int], taken: Container[str] = ()) -> list[Position]:
         found = {

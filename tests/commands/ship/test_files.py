@@ -217,17 +217,85 @@ def test_a_run_that_dies_among_unnamed_rotations_is_resumed(
 
 
 @pytest.mark.parametrize("method", ROTATIONS)
-def test_unnamed_rotations_that_begin_alike_are_all_sent(log, method) -> None:
-    written = write(APP, [*BANNER])
+@pytest.mark.parametrize("banner", [["started"], BANNER], ids=["short", "long"])
+def test_unnamed_rotations_that_begin_alike_are_all_sent(log, method, banner) -> None:
+    written = write(APP, [*banner])
     ship(log)
     for number, count in enumerate([5, 40, 1]):
-        written += write(APP, BANNER if number else [])
+        written += write(APP, banner if number else [])
         written += write(APP, numbered(len(written), count))
         rotate_to(APP, f"app-{number}.log", method)
         time.sleep(0.02)
     ship(log)
     ship(log)
     assert sorted(messages(log)) == sorted(written)
+
+
+@pytest.mark.parametrize("method", ROTATIONS)
+@pytest.mark.parametrize("pattern", ["app.log", "*"])
+def test_a_short_log_is_continued_in_a_copy_that_is_named_after_it(log, method, pattern) -> None:
+    names = ["app-1.log", "app__2026-01-31_00-00-00.log", "app20260131.log", "20260131-app.log"]
+    written: list[str] = []
+    for number, name in enumerate([*names, "app-01-31-2026", "app.log.bak"]):
+        (path := Path(f"{number}/app.log")).parent.mkdir()
+        written += write(path, numbered(len(written), 1))
+        ship(log, f"{number}/{pattern}")
+        written += write(path, numbered(len(written), 2))
+        rotate_to(path, name, method)
+        written += write(path, numbered(len(written), 1))
+        ship(log, f"{number}/{pattern}")
+        assert messages(log) == written, name
+
+
+@pytest.mark.parametrize("method", ROTATIONS)
+def test_a_short_log_that_is_followed_through_its_rotation_is_sent_once(
+    log, method, monkeypatch
+) -> None:
+    monkeypatch.setattr(file_sender, "COPY_S", 3600)
+    with closing(sender(log, "app*", follow=True)) as follower:
+        written = write(APP, numbered(0, 3))
+        follower.send_round()
+        written += write(APP, numbered(3, 2))
+        rotate_to(APP, "app-1.log", method, follower.send_round)
+    ship(log, "app*")
+    assert messages(log) == written
+
+
+@pytest.mark.parametrize("banner", [["started"], BANNER], ids=["short", "long"])
+def test_a_new_generation_that_begins_alike_does_not_hide_the_copy(log, banner) -> None:
+    written = write(APP, [*banner])
+    ship(log)
+    written += write(APP, ["first run"])
+    with APP.open():  # or the new file may get the same inode
+        rotate_to(APP, "app-1.log", "gzip")
+        written += write(APP, [*banner, "second run"])
+    ship(log)
+    assert (messages(log), ship(log)) == (written, 0)
+
+
+def test_a_file_that_is_rewritten_beside_its_backup_is_continued(log) -> None:
+    written = write(APP, numbered(0, 2))
+    ship(log)
+    shutil.copy(APP, "app.log.bak")
+    written += write(shutil.copy(APP, Path("new")), numbered(2, 1))
+    os.rename("new", APP)
+    ship(log)
+    assert messages(log) == written
+
+
+@pytest.mark.parametrize("other", ["app2.log", "app-error.log", "app-2.log", "shop.log"])
+@pytest.mark.parametrize("is_shipped", [False, True])
+def test_short_logs_that_begin_alike_keep_their_own_copies(log, other, is_shipped) -> None:
+    paths = [APP, Path(other)]
+    names = [each.name for each in paths[: 1 + is_shipped]]
+    for path in paths:
+        write(path, ["started"])
+    ship(log, *names)
+    for path in paths:
+        write(path, [path.name])
+        rotate_to(path, f"{path.stem}-1.log", "gzip")
+    ship(log, *names)
+    assert sorted(messages(log)) == sorted([*names, *["started"] * len(names)])
 
 
 def test_the_rotations_of_another_instance_are_not_sent(log) -> None:

@@ -49,8 +49,8 @@ async def ship_file(run: Run) -> None:
             line |= {"mood": "😀", "service": "shop"}
             value = json.dumps(line, ensure_ascii=False, separators=(",", ":")).encode()
             contents.append(Content(None, value, (("level", "ERROR"),), seconds * 1000))
-        if is_rotated and sent_bytes >= 1024:
-            rotate_to(path, "earlier", choose(ROTATIONS))
+        if is_rotated and choose([False, True]):
+            rotate_to(path, "earlier" if sent_bytes >= 1024 else "app-1.log", choose(ROTATIONS))
         elif is_rotated:
             rotate(path, choose([False, True]), choose([False, True]))
         await run.cute("ship", partition.name, path, *options)
@@ -148,7 +148,7 @@ async def ship_unseen_rotations(run: Run) -> None:
     for generation in range(3):
         seconds = (EPOCH_MS + run.random.randrange(SPAN_MS)) // 1000
         at = f"{datetime.fromtimestamp(seconds, UTC):%FT%TZ}"
-        text = f"{at} ERROR {generation} {'x' * 1024} caf"
+        text = f"{at} ERROR {generation} {'x' * run.random.choice([1, 1024])} caf"
         path.write_bytes(text.encode() + b"\xe9\n")
         line = {"time": at, "level": "ERROR", "message": rf"{text}\xe9", "recoded": True}
         value = json.dumps(line | {"host": "h", "file": str(path)}, separators=(",", ":")).encode()
