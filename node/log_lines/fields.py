@@ -145,9 +145,11 @@ class StandardFields:
         return layout
 
     def _normalize_level(self, text: str) -> tuple[str | None, bool]:
+        if len(text) > NAME_CHARS_MAX:
+            return None, True
         level = normalized_level(text)
         found = level, text.upper() != level
-        if len(self.levels) < _CACHED_MAX and len(text) <= NAME_CHARS_MAX:
+        if len(self.levels) < _CACHED_MAX:
             self.levels[text] = found
         return found
 
@@ -170,7 +172,8 @@ class StandardFields:
                 break
         else:
             if unknown := _pop_text(fields, [name for name in levels if name != "PRIORITY"]):
-                line["level"] = unknown = unknown.upper()
+                is_name = len(unknown) <= NAME_CHARS_MAX
+                line["level"] = unknown = unknown.upper() if is_name else unknown
                 if len(unknown) <= NAME_CHARS_MAX:
                     headers["level"] = unknown
         if loggers and (logger := _pop_text(fields, loggers)):

@@ -79,8 +79,10 @@ class RowWriter:
             else:
                 del line.fields["time"]
         ms = line.ms or self._arrival_ms
-        value = _encode(line.fields)
         limit = sink.record_bytes_max
+        if len(line.raw) > limit:
+            _clip_texts(line.fields, limit)
+        value = _encode(line.fields)
         is_large = len(value) + HEADERS_BYTES_MAX > limit
         if is_cut or (is_large and row_size((None, value, line.headers, None)) > limit):
             room = limit - row_size((None, None, line.headers, None))
@@ -101,6 +103,13 @@ class RowWriter:
         return [value] if value else []
 
 
+def _clip_texts(fields: dict[str, Any], bytes_max: int) -> None:
+    """Drop the part of each text that cannot be kept; JSON may take six bytes for a character."""
+    for name, value in fields.items():
+        if type(value) is str:
+            fields[name] = value[:bytes_max]
+
+
 def as_text(line: dict[str, Any], raw: bytes) -> dict[str, Any]:
     """Return a line with so many fields that their names alone are too long, as a message."""
     kept = ("time", "level", "logger", "service", "redated", "recoded")
@@ -116,7 +125,7 @@ def _encode_truncated(line: dict[str, Any], bytes_max: int) -> bytes | None:
     add_fields(marked, {name: value for name, value in line.items() if name != "time"}, "attribute")
     values = {name: _encode(value) for name, value in marked.items()}
     sizes = sorted(map(len, values.values()), reverse=True)
-    room = bytes_max - (len(_encode(marked)) - sum(sizes))
+    room = bytes_max - len(_encode(dict.fromkeys(marked, Raw(b""))))  # less the names
     while sizes and sizes[-1] * len(sizes) <= room:
         room -= sizes.pop()
     if (size_max := room // len(sizes) if sizes else bytes_max) < _KEPT_BYTES_MIN:

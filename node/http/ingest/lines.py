@@ -23,7 +23,7 @@ from cute_logger.common.units import KiB, MiB
 from ...log_lines.fields import IGNORED, LineConverter, close_truncated, parse_fields
 from ...log_lines.recognition import RecognizingConverter
 from ...log_lines.times import Clock, parse_zone
-from ...log_lines.unicode import BEGINNINGS
+from ...log_lines.unicode import BEGINNINGS, ESCAPE_BYTES, readable_size
 from ...requests.admission.log_tally import LINES_PATH
 from ...requests.problems import invalid
 from ...requests.queries import WriteQuery
@@ -40,7 +40,10 @@ from .spool import Bytes, slices
 PATH: Final = LINES_PATH
 LINES_MAX: Final = 2_000_000
 _PARSED_BYTES_MAX: Final = 4 * MiB
-"""Size above which only the beginning of a line is read, unless the stream takes such records."""
+"""Size above which only the beginning of a line is read, unless the stream takes such records.
+
+An invalid byte counts with the size of its escape.
+"""
 _MAGIC: Final = {GZIP: "gzip", b"\x28\xb5\x2f\xfd": "zstd"}
 _NARROW_LINE: Final = re.compile(rb"\n(?=[^\n\0]*?[a-z]{4}|\{\")[\t -~]++(?:\r?\n(?!\0)|\Z)")
 """A line of ASCII, which has no place in UTF-16."""
@@ -147,11 +150,12 @@ def convert(
             packer, time_field, is_repeatable=is_repeatable, clock=clock
         )
     bytes_max = max(_PARSED_BYTES_MAX, packer.record_bytes_max)
+    short_bytes = bytes_max // ESCAPE_BYTES
     for count, line in enumerate(_split(body, bytes_max, is_json=is_json)):
         if count == LINES_MAX:
             raise limit_problem("lines", LINES_MAX)
-        if len(line) > bytes_max:
-            converter.add(close_truncated(line[:bytes_max]), is_cut=True)
+        if len(line) > short_bytes and (size := readable_size(line, bytes_max)) < len(line):
+            converter.add(close_truncated(line[:size]), is_cut=True)
         elif not (add_common_line and line[:1] == b"{" and add_common_line(line)):
             converter.add(line)
 

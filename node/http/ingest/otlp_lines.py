@@ -57,7 +57,7 @@ def convert(raw: Bytes, packer: Packer, *, is_json: bool, clock: Clock | None = 
                     of_scope["logger.version"] = _decode_text(scope.version)
                 packer.check_room_for(count * (shared + len(_encode([logger, of_scope]))))
                 for record in records:
-                    if record is None:
+                    if record is None or (is_json and _has_long_text(record, bytes_max)):
                         counts["rejected"] += 1
                     else:
                         row = _convert_record(
@@ -66,6 +66,12 @@ def convert(raw: Bytes, packer: Packer, *, is_json: bool, clock: Clock | None = 
                         packer.add(row)
     except RecursionError:
         raise invalid("body", "a value is nested too deeply") from None
+
+
+def _has_long_text(record: Any, bytes_max: int) -> bool:
+    """Return whether a text that conversion would copy many times cannot fit in a record."""
+    text = record.body and record.body.string_value
+    return len(text or "") + len(record.severity_text or "") > bytes_max
 
 
 class _TextReader:

@@ -276,24 +276,32 @@ _SOME_VALUES: Final = re.compile(
 def from_json(raw: Bytes, body_bytes_max: int, bytes_max: int) -> Iterator[Resource]:
     """Yield the resources of a request. Raises Problem.
 
-    In a body that is not in memory, no message above both limits is decoded: with its escapes and
-    wrappers, a log record may be several times the size that it is stored in.
+    No message is decoded that exceeds both limits once its Unicode is repaired: with its escapes
+    and wrappers, a log record may be several times the size that it is stored in.
     """
-    if not isinstance(raw, bytes):
-        yield from _LargeJson(raw, max(bytes_max, body_bytes_max)).resources()
+    bytes_max = max(bytes_max, body_bytes_max)
+    request = _decode_whole(raw, body_bytes_max, bytes_max) if isinstance(raw, bytes) else None
+    if request is None:
+        yield from _LargeJson(raw, bytes_max).resources()
         return
-    _check_value_count(raw, body_bytes_max)
-    try:
-        resources = _decode_message(_REQUEST, valid_unicode(raw) or b"{}").resource_logs or ()
-    except Problem:
-        if is_repairable(raw):
-            raise
-        yield from _LargeJson(raw, max(bytes_max, body_bytes_max)).resources()  # repairs each part
-        return
+    resources = request.resource_logs or ()
     scopes = [scope for each in resources for scope in each.scope_logs or ()]
     _Counter(raw).add(len(resources) + sum(1 + len(each.log_records or ()) for each in scopes))
     for each in resources:
         yield each.resource or _Head(), map(_json_scope, each.scope_logs or ())
+
+
+def _decode_whole(raw: bytes, body_bytes_max: int, bytes_max: int) -> Any:
+    """Return a request; None if it is too large to be repaired and decoded in one piece."""
+    _check_value_count(raw, body_bytes_max)
+    if len(text := valid_unicode(raw)) > bytes_max:
+        return None
+    try:
+        return _decode_message(_REQUEST, text or b"{}")
+    except Problem:
+        if is_repairable(raw):
+            raise
+        return None
 
 
 class _LargeJson:
@@ -337,23 +345,26 @@ class _LargeJson:
         """Yield scopes; each is given as its head's start and end, and its end in `records`."""
         first = 0
         for start, end, last in zip(scopes[::3], scopes[1::3], scopes[2::3], strict=True):
-            lines = (self._decode_span(_RECORD, *each) for each in _pairs(records[first:last]))
+            lines = (self._decode_record(*each) for each in _pairs(records[first:last]))
             yield self._decode_head(start, end), (last - first) // 2, lines
             first = last
 
     def _decode_head(self, start: int, end: int) -> Any:
-        if self._is_too_large(start, end):
+        if (text := self._message(start, end)) is None:
             raise invalid("body", f"a resource or scope of {end - start} bytes is too large")
-        return (end and self._decode_span(_HEAD, start, end)) or _Head()
+        return (text and _decode_message(_HEAD, text)) or _Head()
 
-    def _decode_span(self, decoder: msgspec.json.Decoder[Any], start: int, end: int) -> Any:
-        if self._is_too_large(start, end):
+    def _decode_record(self, start: int, end: int) -> Any:
+        text = self._message(start, end)
+        return None if text is None else _decode_message(_RECORD, text)
+
+    def _message(self, start: int, end: int) -> bytes | None:
+        """Return a part of the body as valid Unicode; None if it is too large to decode."""
+        if end - start > self._bytes_max:
             return None
-        return _decode_message(decoder, valid_unicode(self._body[start:end]))
-
-    def _is_too_large(self, start: int, end: int) -> bool:
+        text = valid_unicode(self._body[start:end])
         values_max = max(self._bytes_max // _VALUE_BYTES, LINES_MAX)
-        return end - start > self._bytes_max or self._body[start:end].count(b",") > values_max
+        return None if len(text) > self._bytes_max or text.count(b",") > values_max else text
 
 
 def _check_value_count(text: bytes, body_bytes_max: int) -> None:

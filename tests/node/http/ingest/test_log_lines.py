@@ -20,9 +20,10 @@ import pytest
 from cute_logger.client import AsyncClient, Record, StreamExists
 from cute_logger.commands.health.diagnosis import diagnose, notes
 from cute_logger.commands.health.survey import Survey
-from cute_logger.node.http.ingest import batches, json_scanner, lines, spool
+from cute_logger.node.http.ingest import batches, json_scanner, lines, otlp_lines, spool
 from cute_logger.node.http.ingest.otlp_messages import protobuf_field
 from cute_logger.node.log_lines.fields import LineConverter
+from cute_logger.node.log_lines.times import Clock
 from cute_logger.node.logs import RateLimit
 from cute_logger.node.requests import context
 from cute_logger.node.requests.admission import log_tally
@@ -587,6 +588,45 @@ async def test_a_large_request_is_converted_in_bounded_memory(node, kind, monkey
         0,
         context.SPOOL_FILES_MAX,
     )
+
+
+EXPORT = b'{"resourceLogs": [{"scopeLogs": [{"logRecords": [%b, {}]}]}]}'
+LONG_LINES = {
+    "text": (lines.convert, b"%b", b"\x80", 7 * MIB),
+    "controls": (lines.convert, b"Jan 31 12:00:00 web shop: %b", b"\x01", 7 * MIB),
+    "json": (lines.convert, b'{"msg": "%b"}', b"\x80", 3 * MIB),
+    "level": (lines.convert, b'{"log": "{\\"level\\": \\"%b\\"}\\n"}', b"a", 4 * MIB - 99),
+    "otlp": (otlp_lines.convert, EXPORT % b'{"body": {"stringValue": "%b"}}', b"\x80", 7 * MIB),
+    "severity": (otlp_lines.convert, EXPORT % b'{"severityText": "%b"}', b"a", 7 * MIB),
+}
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("parses", [False, True])
+@pytest.mark.parametrize("name", LONG_LINES)
+def test_a_long_line_takes_bounded_memory(name: str, parses: bool) -> None:
+    convert, form, byte, count = LONG_LINES[name]
+    body = form % ("😀".encode() + byte * count)  # a string then has four bytes a character
+    packer = batches.Packer(MIB, 8 * MIB, 512 * MIB)
+    tracemalloc.start()
+    try:
+        convert(body, packer, is_json=True, clock=Clock() if parses else None)
+        packer.flush()
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 96 * MIB
+    assert packer.counts["stored"] == packer.counts["cut"] + packer.counts["rejected"] == 1
+
+
+async def test_a_line_of_invalid_bytes_is_whole_if_it_fits_and_else_keeps_its_beginning(
+    node,
+) -> None:
+    body = b"\n".join(b'{"level": "err", "msg": "%b"}' % (b"\x80" * n) for n in (200_000, 2 * MIB))
+    assert counts(await post(node, body)) == {"stored": 2, "recoded": 2, "undated": 2, "cut": 1}
+    whole, cut = await objects(node)
+    assert whole["message"] == r"\x80" * 200_000
+    assert (cut["level"], cut["cut"], cut["message"][:800_000]) == ("ERROR", True, whole["message"])
 
 
 async def test_the_limit_is_64_mib_unless_body_bytes_max_is_set(node) -> None:
