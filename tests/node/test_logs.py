@@ -69,7 +69,7 @@ thread = threading.Thread(target=lambda: 1 / 0)
 thread.start()
 thread.join()
 class Late:
-    def __del__(self): 1 / 0
+    def __del__(self): raise KeyError("x" * 5000)  # more than the pipe has room for
 Late()
 sys.modules["logging"].late = Late()
 raise ValueError
