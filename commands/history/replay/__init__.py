@@ -4,6 +4,7 @@ client.py        the clients, which select `HistoryPages` as their source of pag
 stream_pages.py  the pages of one stream
 log_reader.py    one reader's pages of the global order
 merge.py         trimmed records and a page from the nodes, in that order
+inherited.py     the trimmed records of a restored stream, of which the nodes report no gap
 restored.py      the records of a deleted stream that `restore-stream` has appended again
 copies.py        the copy that belongs to each stream
 partition.py     a partition's trimmed records, and the holes between them

@@ -20,13 +20,14 @@ from cute_logger.client.internal import all_gaps
 from cute_logger.client.models.log import LogGap, LogPage, stream_number
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.parameters.arguments import checked_patterns
-from cute_logger.client.partitions import stored_name
+from cute_logger.client.partitions import stored_name, topic_name
 from cute_logger.common.moments import ALL_TIMES
 
 from ...admin.state_streams import is_compacted
 from ...record_filters import Predicate, field_names_of, predicate
 from ..cluster import Cluster
 from .copies import FRESH_S, Copies, Copy, first_since, in_parallel, run
+from .inherited import Inherited
 from .merge import Merge, Trimmed, ambiguous_trims
 from .partition import Partition, time_range
 from .restored import Restores
@@ -47,6 +48,9 @@ class LogReader:
         self._topic = topic
         self._cluster, self._copies, self._report = cluster, copies, report
         self._restores = Restores(cluster, copies)
+        self._inherited = Inherited()
+        self._checked_predecessors: set[str | None] = set()
+        """The names whose earlier streams were looked for at the location."""
         self._compacted: dict[str, StreamInfo] = {}
         """The trimmed streams that have compaction, or are known to have had it, by name."""
         self._listed_index, self._listed_at = 0, 0.0
@@ -56,6 +60,8 @@ class LogReader:
         """Yield consecutive pages, until the caller stops."""
         self._copies.drop_incomplete()
         read = self._cluster.log_page_reader(options, timeout)
+        probe = _probe(options)
+        self._inherited = await Inherited.find(self._cluster, self._copies, probe, options.after)
         while True:
             self._copies.drop_idle()
             page, merge = await self._next_page(options.for_request(), read)
@@ -87,6 +93,7 @@ class LogReader:
             until = to_epoch_ms("until", options.until) or 0
             asked = replace(asked, until=await self._end_index(asked, until))
         page = await read(asked)
+        await self._inherited.end_at(self._cluster, _probe(options), page.until)
         trims, gaps = await self._fill_gaps(page, asked)
         compacted = await self._compacted_copies(page, asked, trims)
         began = page.index if trims or options.is_first else page.began
@@ -109,9 +116,12 @@ class LogReader:
         self, page: LogPage, options: LogOptions
     ) -> tuple[list[Trimmed], list[LogGap]]:
         """Return the gaps of the nodes' page that the location may fill, and the others."""
-        trims, gaps, moved = [], [], []
-        found = all_gaps(page) if page.until > page.after else []
-        found = [gap for gap in found if not self._omits(gap)]
+        if page.until <= page.after:
+            return [], []
+        trims, gaps, moved = [], [], [*self._inherited.misplaced]
+        await in_parallel(self._warn_of_predecessor, [*filter(self._omits, all_gaps(page))])
+        found = [gap for gap in all_gaps(page) if not self._omits(gap)]
+        restored = self._inherited.restored_topics()
         for gap, trim in zip(found, await in_parallel(self._trimmed, found), strict=True):
             is_new = gap.at > page.began
             if trim is not None:
@@ -124,10 +134,11 @@ class LogReader:
                     trims.append(trim)
             elif is_new or gap.why == "trim":
                 gaps.append(gap)
-            else:
+            elif topic_name(gap.stream or "") not in restored:
                 detail = f"the replay omits deleted streams ({gap.stream or 'names unknown'})"
                 error = Gap(page.after + 1, gap.through + 1, facts={"gaps": [gap]}, detail=detail)
                 self._report(checked_patterns(options.streams), error)
+        trims += self._inherited.missing_from(trims, page.after)
         trims = await self._restores.without_repeats(trims, found, page.until)
         if options.within and trims:
             moved += await run(ambiguous_trims, trims, options, page.began)
@@ -137,22 +148,34 @@ class LogReader:
         return trims, gaps
 
     def _omits(self, gap: LogGap) -> bool:
-        """Return whether a gap is that of the topic's predecessor; warn if it may have a copy."""
+        """Return whether a gap is that of the topic's predecessor."""
         topic = self._topic
-        if topic is None or stream_number(gap.stream_id) >= stream_number(topic.id):
-            return False
-        if gap.why == "trim":
-            self._copies.warn(
-                f"predecessor of {topic.name}",
-                f"the replay of {topic.name} omits the history from before it was restored or"
-                " recreated: `cute import --generation` reads that",
-            )
-        return True
+        return topic is not None and stream_number(gap.stream_id) < stream_number(topic.id)
+
+    async def _warn_of_predecessor(self, gap: LogGap) -> None:
+        """Warn of an omitted stream that was trimmed, unless its successor continues its copy."""
+        if gap.why != "trim" or gap.stream is None or gap.stream in self._checked_predecessors:
+            return
+        self._checked_predecessors.add(gap.stream)
+        with suppress(UnknownStream):  # the topic had more partitions
+            if await self._copies.predecessor(await self._cluster.bounds(gap.stream, None)) is None:
+                return
+        topic = topic_name(gap.stream)
+        self._copies.warn(
+            f"predecessor of {topic}",
+            f"the replay of {topic} omits the history from before it was recreated:"
+            " `cute import --generation` reads that",
+        )
 
     async def _trimmed(self, gap: LogGap) -> Trimmed | None:
         is_wanted = gap.why == "trim" and not self._omits(gap)
         copy = await self._copies.of_gap(gap) if is_wanted else None
         return None if copy is None else Trimmed(gap, copy.partition, copy.log_start)
+
+    async def _all_trims(self, probe: LogOptions) -> list[Trimmed]:
+        gaps = (await self._cluster.log_page(probe)).gaps
+        listed = [*filter(None, await in_parallel(self._trimmed, gaps))]
+        return listed + self._inherited.missing_from(listed, 0)
 
     async def _index_before(self, options: LogOptions, ms: int, *, is_end: bool = False) -> int:
         """Return the Raft index before the first record at or after a time.
@@ -161,22 +184,20 @@ class LogReader:
         """
         probe = _probe(options)
         index = (await self._cluster.log_page(replace(probe, until=0, timestamp=ms))).after
-        for trim in await in_parallel(self._trimmed, (await self._cluster.log_page(probe)).gaps):
-            if trim is not None:
-                step = await first_since(trim.partition, trim.end, ms)
-                if step.records:
-                    index = min(index, step.records[0].index - 1)
-                elif step.hole and not is_end:
-                    index = min(index, await run(trim.partition.index_before, step.rest.start))
+        for trim in await self._all_trims(probe):
+            step = await first_since(trim.partition, trim.end, ms)
+            if step.records:
+                index = min(index, step.records[0].index - 1)
+            elif step.hole and not is_end:
+                index = min(index, await run(trim.partition.index_before, step.rest.start))
         return index
 
     async def _end_index(self, options: LogOptions, ms: int) -> int:
         """Return the Raft index at which the range of the records before a time ends."""
         probe = _probe(options)
         index = await self._index_before(options, ms, is_end=True)
-        for trim in await in_parallel(self._trimmed, (await self._cluster.log_page(probe)).gaps):
-            if trim is not None:
-                index = max(index, await run(_last_index_before, trim, ms))
+        for trim in await self._all_trims(probe):
+            index = max(index, await run(_last_index_before, trim, ms))
         older = replace(probe, after=index, until=time_text(ms), order="desc")
         while (page := await self._cluster.log_page(older)).more and not page.records:
             older = replace(older.next_options(page), times=(None, ms))
