@@ -128,7 +128,10 @@ class _Reader:
         return PageSize(max(1, records), int(size))
 
     async def fetch(self, size: PageSize, piece_bytes: int) -> None:
-        """Add the next page to the pieces, or note the end or the failure."""
+        """Add the next page to the pieces, or note the end or the failure.
+
+        A retryable failure is raised at once, since each other partition would time out too.
+        """
         if self._has_moved:
             self._has_moved = False
             await self.aclose()
@@ -142,6 +145,8 @@ class _Reader:
             else:
                 self._add(page, size, piece_bytes)
         except (CuteError, StreamReplaced) as failure:
+            if isinstance(failure, CuteError) and failure.retryable:
+                raise
             self.failure = failure
             self.is_at_end = self.is_finished = True
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from typing import Any
 
 import pytest
 
-from cute_logger.client import Page, Record
+from cute_logger.client import NoLeader, Page, Record
+from cute_logger.client.aio.concurrency import REQUESTS_MAX
 from cute_logger.commands.reading.plan import find_records, newest_ranges
 from cute_logger.commands.reading.ranges import Range
 
@@ -27,3 +29,19 @@ async def test_newest_matches_are_found_past_pages_without_matches(partition: st
     assert await newest_ranges(read, ranges, None, 2, print) == {partition: Range("s", 9, 41)}
     assert await newest_ranges(read, ranges, None, 5, print) == {partition: Range("s", 7, 41)}
     assert [each async for each in find_records(read, {}, None, None, print)] == []
+
+
+async def test_merge_ends_at_the_first_timeout() -> None:
+    asked = []
+
+    async def read(stream: str, *_args: Any, **_options: Any) -> AsyncGenerator[Page]:
+        asked.append(stream)
+        await asyncio.sleep(0)
+        if stream != "s@0":
+            raise NoLeader("no leader")
+        yield page(1)
+
+    ranges = {f"s@{number}": Range(f"s@{number}", None, None) for number in range(40)}
+    with pytest.raises(NoLeader):
+        await anext(find_records(read, ranges, None, None, print))
+    assert 1 < len(asked) <= REQUESTS_MAX
