@@ -6,7 +6,7 @@ import binascii
 import json
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -24,6 +24,7 @@ from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_m
 from cute_logger.common.partitioners import DEFAULT_PARTITIONER, Partitioner
 from cute_logger.replication.model.partitions import COPY_RECIPE
 from cute_logger.replication.state.settings import partitioner_of
+from cute_logger.storage.spooled_merge import SpooledMerge
 
 from ...admin.keys import require_whole_stream
 from ...admin.selection import is_topic, required_topics
@@ -33,6 +34,7 @@ from ...formats.columns import FIELDS
 from ...formats.kcat import parse_kcat_line
 from ..shared.changes import print_note
 from ..shared.output import Counter
+from ..shared.storage_errors import report_errors
 from .key_hashes import InputHashCheck
 from .key_order import KeyOrderCheck, KeysOutOfOrder
 from .skipped_keys import SkippedKeys
@@ -111,6 +113,9 @@ class ImportRun:
         self._is_undecided = by_key is not None and by_key.is_undecided
         """True until the first append has fixed the topic's partitioner."""
         self._hashes = InputHashCheck(stream) if self._is_undecided else None
+        self._waiting: SpooledMerge[None] | None = None
+        """The records that may not be sent yet, because `_hashes` can still refuse the input."""
+        self._resources = ExitStack()
         self._has_checked_keys = False
         self.changed_count = 0
         """Count of keys whose record was skipped, although the stream has changed them since."""
@@ -143,7 +148,7 @@ class ImportRun:
     def report_on_failure(self) -> Iterator[None]:
         """Enclose the import; report how many records were imported if it ends early."""
         try:
-            with closing(self._skipped):
+            with closing(self._skipped), self._resources:
                 yield
         except CannotResume:
             raise
@@ -164,7 +169,7 @@ class ImportRun:
 
     @property
     def has_begun(self) -> bool:
-        return bool(self._targets)
+        return bool(self._targets) or self._waiting is not None
 
     async def add(self, line: bytes) -> None:
         """Buffer a line's record until `send` or a full batch. Raises InvalidRecord."""
@@ -186,6 +191,36 @@ class ImportRun:
         if self._key_order is not None:
             is_table = bool(self._partitions) and is_compacted(self._partitions[0])
             self._key_order.examine(record, source, name, is_compacted=is_table)
+        # An input without partitions shows no hash, so it would wait in vain.
+        if self._hashes is not None and (source is not None or self._waiting is not None):
+            if self._hashes.is_open:
+                self._add_waiting(record, name, size)
+                return
+            await self._release_waiting()
+        await self._buffer(record, said, name, size)
+
+    def _add_waiting(self, record: Record, name: str, size: int) -> None:
+        """Keep a record in a temporary file: a dump can have its whole first partition first."""
+        if self._waiting is None:
+            self._waiting = self._resources.enter_context(SpooledMerge[None]())
+        offset = None if record.offset is None else 0  # it only marks the record as a copy
+        fields = record.value, record.key, record.timestamp, offset, record.header_list
+        with report_errors():
+            self._waiting.add(None, (0, 0), msgspec.msgpack.encode((name, size, *fields)))
+
+    async def _release_waiting(self) -> None:
+        """Buffer the records that have waited for the check of the input's hash."""
+        waiting, self._waiting, self._hashes = self._waiting, None, None
+        if waiting is None:
+            return
+        with waiting, report_errors():
+            for _, _, encoded in waiting.items():
+                name, size, value, key, timestamp, offset, pairs = msgspec.msgpack.decode(encoded)
+                record = Record(value, key, None, timestamp, offset, [*map(tuple, pairs)])
+                await self._buffer(record, b"", name, size)  # an import by key resumes nothing
+
+    async def _buffer(self, record: Record, said: bytes, name: str, size: int) -> None:
+        """Add a record to the buffer of the partition `name`, and send the buffers that are full."""
         if holder := self._buffered_keys.other_holder(record.key, name):
             self._targets[holder].count_cut(int(self._partitions[0].config["dedupe.max.entries"]))
             await self._send_partition(holder)
@@ -225,9 +260,15 @@ class ImportRun:
             await self._partition_for(source, said)
 
     async def send(self, *, is_last: bool = False) -> None:
-        """Append the buffered records of all partitions. `is_last` is for the input's end."""
+        """Append the buffered records of all partitions. `is_last` is for the input's end.
+
+        Nothing is sent while the input's hash can still be refused.
+        """
         if is_last and self._hashes is not None:
             self._hashes.finish()
+            await self._release_waiting()
+        if self._waiting is not None:
+            return
         sizes = {name: target.size for name, target in self._targets.items() if target.size}
         if self._by_key is None:
             for name in sizes:
@@ -248,7 +289,7 @@ class ImportRun:
             self.restored_count, self.changed_count = self.changed_count, 0
 
     async def _send_partition(self, name: str, *, is_last: bool = False) -> None:
-        if self._is_undecided:  # as late as possible, since a fixed partitioner ends the check
+        if self._is_undecided:
             self._is_undecided = False
             await key_route(self._client, self._stream)
         target = self._targets[name]

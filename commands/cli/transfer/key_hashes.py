@@ -31,6 +31,11 @@ class InputHashCheck:
         self._counts = {name: [*range(2, PARTITIONS_MAX + 1)] for name in HASHES}
         """The numbers of partitions with which each hash fits all `_keys`, until one is chosen."""
 
+    @property
+    def is_open(self) -> bool:
+        """True while further keys, or the input's end, can lead to a refusal."""
+        return bool(self._counts)
+
     def examine(self, key: bytes | None, partition: int) -> None:
         """Take the next record's key and the number of its source. Raises click.ClickException."""
         self._source_count = max(self._source_count, partition + 1)
@@ -53,7 +58,8 @@ class InputHashCheck:
         for name, counts in self._counts.items():
             if self._keys and self._source_count in counts:
                 self._decide(name)
-                return
+                break
+        self._counts = {}
 
     def _decide(self, partitioner: Partitioner) -> None:
         if DEFAULT_PARTITIONER not in self._counts:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncGenerator
 from itertools import count
+from operator import itemgetter
 from typing import Any
 
 import pytest
@@ -12,7 +14,9 @@ import xxhash
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.partitions import first_partition
 from cute_logger.client.transport.links.http import HttpPool, NoResponse
+from cute_logger.commands.cli.transfer import import_
 from cute_logger.commands.cli.transfer.targets import BATCH_RECORDS
+from cute_logger.common.partitioners import HASHES
 from support.command import cute_here
 
 KEYS = [f"k{number}" for number in range(12)]
@@ -205,3 +209,58 @@ async def test_another_number_of_partitions_names_by_key(node: Any, source: str)
     assert (done.code, done.stdout) == (0, b"imported 26 records\n")
     for words in "--by-key", "empty stream", "stay where they are", "docs/reference/topics.md":
         assert words in done.stderr
+
+
+def exported_lines(partitioner: str, keys: list[str]) -> list[bytes]:
+    """Return the export of a topic with four partitions, one partition after another."""
+    shapes = (
+        {"stream": f"old@{HASHES[partitioner](key.encode()) % 4}", "key": key, "value": str(number)}
+        for number, key in enumerate(keys)
+    )
+    return [jsonl(each) for each in sorted(shapes, key=itemgetter("stream"))]
+
+
+@pytest.mark.parametrize("partitioner", ["murmur2", "crc32"])
+@pytest.mark.parametrize("cause", ["pause", "full batch"])
+async def test_nothing_is_sent_before_the_inputs_hash_is_known(
+    node: Any, monkeypatch: pytest.MonkeyPatch, partitioner: str, cause: str
+) -> None:
+    keys = KEYS[:6] * (1 if cause == "pause" else BATCH_RECORDS)
+    text = exported_lines(partitioner, keys)
+
+    async def read_lines(*_: Any, **__: Any) -> AsyncGenerator[list[bytes]]:
+        yield text
+        if cause == "pause":
+            yield []
+
+    monkeypatch.setattr(import_, "read_lines", read_lines)
+    url = node.config.http_url
+    async with AsyncClient(url) as log:
+        await log.create_stream("topic", partitions=2)
+        done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=b"")
+        if partitioner == "crc32":
+            assert (done.code, "partitioner=crc32" in done.stderr) == (1, True)
+            assert await log.read_log("topic", consistency="linearizable") == []
+            assert "partitioner" not in (await log.stream("topic")).config
+            await log.alter_stream("topic", {"partitioner": "crc32"})
+            done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=b"")
+        assert done.code == 0, done.stderr
+        stored = await log.read_log("topic", consistency="linearizable")
+    found = sorted(stored, key=lambda each: each.key)
+    expected = sorted((key, number) for number, key in enumerate(keys))
+    assert expected == [(r.key.decode(), int(r.value)) for r in found]
+
+
+async def test_records_that_wait_for_the_hash_keep_their_content(node: Any) -> None:
+    pairs = [["kind", "a"], ["kind", None]]
+    fields = {"offset": 7, "timestamp": 5, "key": "k", "value": None, "header_list": pairs}
+    text = jsonl({"stream": "old@0", **fields}, {"value_b64": "/w==", "headers": {"a": "b"}})
+    url = node.config.http_url
+    async with AsyncClient(url) as log:
+        await log.create_stream("topic", partitions=2)
+        done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=text)
+        assert done.code == 0, done.stderr
+        stored = {r.key: r for r in await log.read_log("topic", consistency="linearizable")}
+    assert (stored[b"k"].value, stored[b"k"].timestamp) == (None, 5)
+    assert [*stored[b"k"].header_list] == [("kind", "a"), ("kind", None)]
+    assert (stored[None].value, stored[None].headers) == (b"\xff", {"a": "b"})
