@@ -104,9 +104,9 @@ class HistoryClient(Client):
 
     Reads, tails and consumers, by name or in the global order, include the trimmed records.
     Those of one transaction come by stream name, not in the order of its parts. Records that the
-    location lacks too raise Gap; its `facts["why"]` is `expired`, `missing`, `damaged`, or `trim`
-    if they were never copied. Searches, queries, counts, `get` and workers cover only the nodes'
-    records.
+    location lacks too raise Gap; its `facts["why"]` is `expired`, `missing`, `damaged`, `trim`
+    if they were never copied, or `compacted` if a late copy may have missed a tombstone. Searches,
+    queries, counts, `get` and workers cover only the nodes' records.
 
     The other arguments are those of `Client`. `AsyncHistoryClient` is the same for asyncio.
     """

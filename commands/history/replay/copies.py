@@ -98,7 +98,33 @@ class Copies:
                         if oldest
                         else (await self._cluster.stream(name)).last_timestamp
                     )
+            await self._find_late_copy(partition, bounds)
         return self._use(Copy(partition, start, bounds.index))
+
+    async def _find_late_copy(self, partition: Partition, bounds: Page | None) -> None:
+        """Note where a late copy first lacks a record. `bounds` is None for a deleted stream."""
+        if partition.last is None or partition.last.late_at is None:
+            return
+        offset = await run(partition.first_compacted, partition.last.late_at)
+        if offset is None:
+            return
+        is_retained = bounds is not None and offset >= bounds.log_start_offset
+        if bounds and is_retained and await self._first_removed(bounds, offset) != offset:
+            return  # a restore has brought it back, or has ended before it
+        partition.late_copy = await run(partition.late_copy_at, offset)
+
+    async def _first_removed(self, bounds: Page, start: int) -> int | None:
+        """Return the first offset from `start` on that compaction has removed from the nodes."""
+        with suppress(OffsetTrimmed):  # the read reports that
+            while start < bounds.high_watermark:
+                rest = ReadOptions(start, PAGE_RECORDS, stream_id=bounds.stream_id)
+                page = await self._cluster.partition_page(bounds.stream, rest)
+                kept = {each.offset for each in page.records}
+                for offset in range(start, page.next_offset):
+                    if offset not in kept:
+                        return offset
+                start = page.next_offset
+        return None
 
     async def of_gap(self, gap: LogGap) -> Copy | None:
         """Return the copy of a trimmed stream; None if the stream is gone, and it has none."""
@@ -111,6 +137,7 @@ class Copies:
                 await run(partition.join_deleted, gap.through)
                 if not partition.end:
                     return None
+                await self._find_late_copy(partition, None)
                 copy = Copy(partition, partition.end, gap.at)
             await run(copy.partition.former_records, copy.log_start, gap.at)
         return self._use(copy)
@@ -139,8 +166,8 @@ class Copies:
         try:
             await run_briefly(self._catalog(name).marker, _OPTIONAL_S)
             copy = await self.join(bounds, refreshes=True)
-            if await self._is_late(copy, bounds):
-                self.warn_of_tombstones(name, "it was not copied within its delete.retention.ms")
+            if copy.partition.late_copy is None:
+                await self._find_overdue_copy(copy, bounds)
         except UnknownStream:
             raise
         except Refused as error:  # a read of retained records works without the location
@@ -152,22 +179,19 @@ class Copies:
         copy.partition.checked_at = monotonic()
         return copy
 
-    async def _is_late(self, copy: Copy, bounds: Page) -> bool:
-        """Return whether compaction may have dropped a tombstone that has yet to be copied."""
+    async def _find_overdue_copy(self, copy: Copy, bounds: Page) -> None:
+        """Note where compaction may have dropped a tombstone that has yet to be copied."""
         last, start = copy.partition.last, max(copy.partition.proven_end, copy.log_start)
         if last is None or start >= bounds.high_watermark:
-            return False
+            return
         info = await self._cluster.stream(bounds.stream)
         if has_tombstones(info, last.stream_id, start):
-            return False
+            return
         is_proven = copy.partition.proven_end == last.end
         if is_proven and not await run(copy.partition.catalog.is_late, last, info.config):
-            return False
-        rest = ReadOptions(start, PAGE_RECORDS, stream_id=bounds.stream_id)
-        with suppress(OffsetTrimmed):  # the read reports that
-            page = await self._cluster.partition_page(bounds.stream, rest)
-            return len(page.records) < page.high_watermark - start
-        return False
+            return
+        if (offset := await self._first_removed(bounds, start)) is not None:
+            copy.partition.late_copy = await run(copy.partition.late_copy_at, offset)
 
     def warn_of_tombstones(self, name: str, reason: str) -> None:
         self.warn(
@@ -232,9 +256,6 @@ class Copies:
 
     def _use(self, copy: Copy) -> Copy:
         partition = copy.partition
-        if partition.last and (offset := partition.last.late_at) is not None:
-            reason = f"its copy from offset {offset} on came later than delete.retention.ms"
-            self.warn_of_tombstones(partition.catalog.name, reason)
         self._by_id.pop(partition.stream_id, None)
         self._by_id[partition.stream_id], copy.used_at = copy, monotonic()
         return copy

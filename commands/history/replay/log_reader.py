@@ -96,13 +96,14 @@ class LogReader:
         await self._inherited.end_at(self._cluster, _probe(options), page.until)
         trims, gaps = await self._fill_gaps(page, asked)
         compacted = await self._compacted_copies(page, asked, trims)
+        partitions = [(each.name, each.partition) for each in trims]
+        partitions += [(name, copy.partition) for name, copy in compacted.items()]
+        gaps += _late_copies(partitions, page, options)
         began = page.index if trims or options.is_first else page.began
         after = page.after if since else options.after
         page = replace(page, gaps=gaps, _earlier_gaps=[], began=began, after=after)
         if not (trims or compacted):
             return page, None
-        partitions = [(each.name, each.partition) for each in trims]
-        partitions += [(name, copy.partition) for name, copy in compacted.items()]
         filters = await self._filters(partitions, options)
         retained_from = ALL_TIMES.stop
         if filters and trims:  # the page hides records, which a later trim adds to their entry
@@ -282,6 +283,27 @@ class LogReader:
                     " it was an index, filter by its source, such as header:NAME",
                 )
                 return
+
+
+def _late_copies(
+    partitions: Sequence[tuple[str, Partition]], page: LogPage, options: LogOptions
+) -> list[LogGap]:
+    """Return a gap for each partition that may lack a tombstone in the range of the nodes' page.
+
+    The tombstone's Raft index is unknown, so that of the last record before it stands in.
+    """
+    low, high = (page.next, page.until) if options.order == "desc" else (page.after, page.next)
+    gaps = {}
+    for name, partition in partitions:
+        late = partition.late_copy
+        if (
+            late
+            and low <= max(late.index, 1) <= high
+            and late.is_within(time_range(*options.times))
+        ):
+            at = late.index + 1
+            gaps[name] = LogGap(name, partition.stream_id, at, at, "compacted", late.describe(name))
+    return [*gaps.values()]
 
 
 def _last_index_before(trim: Trimmed, ms: int) -> int:

@@ -33,6 +33,26 @@ class Hole(NamedTuple):
     reason: str
 
 
+class LateCopy(NamedTuple):
+    """The first record that compaction removed before an overdue copy. It may be a tombstone."""
+
+    offset: int
+    index: int
+    """Raft index of the last copied record before it."""
+    times: range
+    """The timestamps that it may have had."""
+
+    def is_within(self, times: range) -> bool:
+        return times.start < self.times.stop and self.times.start < times.stop
+
+    def describe(self, name: str) -> str:
+        return (
+            f"deleted keys of {name} may reappear: compaction removed its offset {self.offset},"
+            " and the copy to history came later than delete.retention.ms, so it may lack"
+            " tombstones from there on"
+        )
+
+
 class Step(NamedTuple):
     """The result of a read, which has records, a hole, or neither."""
 
@@ -79,6 +99,8 @@ class Partition:
 
         Beyond its log start offset, a restore may have lost some of the others.
         """
+        self.late_copy: LateCopy | None = None
+        """The place from which the copy may lack tombstones."""
         self.checked_at = -inf
         """Monotonic time of the last check that the copy keeps up with compaction."""
         self._chain = Chain(catalog, prefetcher)
@@ -170,6 +192,29 @@ class Partition:
             found = self.index_before(end), trimmed_at if end else 0
             self.former = found if first and end <= log_start else None
             return found
+
+    def first_compacted(self, start: int) -> int | None:
+        """Return the first offset from `start` on that compaction had removed before its copy."""
+        rest = range(start, self.end)
+        while rest:
+            step = self.read(rest)
+            if step.hole is None:
+                copied = {each.offset for each in step.records}
+                offsets = range(rest.start, step.rest.start)
+                if (offset := next((n for n in offsets if n not in copied), None)) is not None:
+                    return offset
+            rest = step.rest
+        return None
+
+    def late_copy_at(self, offset: int) -> LateCopy:
+        """Describe a removed record that the copy lacks; it can be beyond the copy's end."""
+        end = min(offset, self.end)
+        before = self.read(range(end), limit=1, is_down=True).records if end else []
+        times = range(before[0].timestamp if before else ALL_TIMES.start, ALL_TIMES.stop)
+        if offset < self.end:
+            with self._lock:
+                times = range(times.start, self._chain.commit_at(offset).copied_at + 1)
+        return LateCopy(offset, self.index_before(end), times or ALL_TIMES)
 
     def index_before(self, offset: int) -> int:
         """Return the Raft index of the record before `offset`, or a lower one in a hole."""

@@ -50,6 +50,7 @@ class StreamPages:
         if options.stream_id is None:
             self._copies.drop_incomplete()
         page, start = await self._page(stream, options, timeout, is_exact=is_exact)
+        page = self._before_late_copy(page, start, options)
         if options.order == "desc":
             is_at_start = not page.next_offset
         else:
@@ -93,6 +94,28 @@ class StreamPages:
             is_retained = True
             if options.timestamp is None:
                 asked = replace(options, offset=offset)
+
+    def _before_late_copy(self, page: Page, start: int, options: ReadOptions) -> Page:
+        """End a page where a tombstone may be missing. Raises Gap if it starts there."""
+        copy = self._copies.known(page.stream_id)
+        late = copy.partition.late_copy if copy else None
+        if late is None or not late.is_within(time_range(options.from_time, options.to_time)):
+            return page
+        is_down = options.order == "desc"
+        offsets = range(page.next_offset, start) if is_down else range(start, page.next_offset)
+        if late.offset not in offsets:
+            return page
+        end = late.offset + is_down
+        if end == start:
+            facts = {
+                "stream": page.stream,
+                "why": "compacted",
+                "log_start_offset": late.offset + 1,
+                "high_watermark": page.high_watermark,
+            }
+            raise Gap(late.offset, late.offset + 1, facts=facts, detail=late.describe(page.stream))
+        records = [each for each in page.records if (each.offset > late.offset) == is_down]
+        return replace(page, records=records, next_offset=end, more=None, why=None)
 
     async def _first_offset(self, bounds: Page, options: ReadOptions) -> int:
         """Return where a read starts; the log start offset for a time that the nodes must find."""

@@ -1,18 +1,20 @@
-"""A copy that comes after `delete.retention.ms` is complete if the tombstones have waited."""
+"""A copy that comes after `delete.retention.ms` is complete only if the tombstones have waited."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, Gap, Record
 from cute_logger.history import AsyncHistoryClient
 from support.waiting import until
 
-from .conftest import Site
+from .conftest import OLD_MS, Site
 
 pytestmark = pytest.mark.slow
 
@@ -39,3 +41,52 @@ async def test_replay_does_not_warn_of_a_tombstone_that_waits(
                 assert [each.value for each in await replay.read("logs")] == [b"old", None, b"v"]
             assert "may reappear" not in caplog.text
             await site.copy()
+
+
+@pytest.mark.parametrize("state", ["overdue", "copied", "trimmed"])
+async def test_replay_fails_where_a_tombstone_may_be_missing_unless_it_skips_gaps(
+    start_node: Callable, tmp_path: Path, state: str
+) -> None:
+    url = (await start_node(compaction_period=30)).config.http_url
+    async with AsyncClient(url) as log:
+        site = Site(log, url, tmp_path / "history")
+        await log.create_stream("logs", {"cleanup.policy": "compact,delete"})
+        await site.append("a")
+        await site.cute("history", "copy", "logs", site.path, "--group", "removed")
+        await log.delete_group("removed")  # tombstones would wait for it
+        await log.trim("logs", 1)
+        await log.produce("logs", [Record("b", "kept"), Record(None, "k"), Record("c", "last")])
+        await log.alter_stream("logs", {"max.compaction.lag.ms": 30, "delete.retention.ms": 1})
+
+        async def is_dropped() -> bool:
+            await log.produce("logs", "c", key="last")  # for another pass
+            return [record.key for record in await log.read("logs", 1)][:2] == [b"kept", b"last"]
+
+        await until(is_dropped, "the compaction")
+        if state != "overdue":
+            await site.copy()
+        if state == "trimmed":
+            await log.trim("logs", (await log.stream("logs")).high_watermark)
+        after = (await log.read_log_page("logs", consistency="linearizable")).index
+        await log.produce("logs", "d", key="new")
+
+    def text_of(records: list[Record]) -> bytes:
+        return bytes(dict.fromkeys(each.value[0] for each in records))
+
+    async with AsyncHistoryClient(site.path, url) as replay:
+        for read in replay.read, replay.read_log:
+            for order in "asc", "desc":
+                with pytest.raises(Gap, match="removed its offset 2") as raised:
+                    await read("logs", order=order)
+                assert raised.value.facts["why"] == "compacted"
+        assert text_of(await replay.read_log("logs", on_gap="skip")) == b"abcd"
+        async with aclosing(replay.tail("logs", 0, on_gap="skip")) as records:
+            assert text_of([await anext(records) for _ in range(3)]) == b"abc"
+        assert text_of(await replay.read("logs", 3)) == b"cd"
+        assert text_of(await replay.read_log("logs", after)) == b"d"
+        assert await replay.read("logs", to_time=OLD_MS) == []
+    for command in ["export"], ["export", "--current"], ["read", "--json", "--reverse"]:
+        words = *command, "logs", "--history", site.path
+        assert "--skip-gaps" in (await site.cute(*words, code=1)).stderr
+        lines = (await site.cute(*words, "--skip-gaps")).stdout.splitlines()
+        assert {json.loads(line)["value"] for line in lines} == {*"abcd"}

@@ -132,16 +132,21 @@ async def test_dropped_tombstone_is_replayed_or_reported(
             return b"k" not in [record.key for record in await log.read("logs", 1)]
 
         await until(is_dropped, "the compaction")
-        expected = [b"old", None] if is_copied else [b"old"]
         for _ in ("before the next copy", "after it"):
             for method in (AsyncClient.read, AsyncClient.read_log):
-                caplog.clear()
-                async with AsyncHistoryClient(site.path, url, strict=True) as replay:
+                async with AsyncHistoryClient(site.path, url, strict=is_copied) as replay:
                     for options in ({"key": "k"}, {"order": "desc"}, {}):
+                        if not is_copied:
+                            with pytest.raises(Gap, match="deleted keys of logs may reappear"):
+                                await method(replay, "logs", **options)
+                            continue
                         records = await method(replay, "logs", **options)
                         records = records[::-1] if "order" in options else records
-                        assert [each.value for each in records if each.key == b"k"] == expected
-                assert ("deleted keys of logs may reappear" in caplog.text) != is_copied
+                        assert [each.value for each in records if each.key == b"k"] == [
+                            b"old",
+                            None,
+                        ]
+                assert "may reappear" not in caplog.text
             await site.copy()
 
 

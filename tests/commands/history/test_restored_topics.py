@@ -198,3 +198,13 @@ async def test_copy_with_the_raft_indexes_of_another_cluster_is_read_by_partitio
             with pytest.raises(Gap, match="read it alone"):
                 await replay.read("logs")
             assert text_of(await replay.read("logs@1")) == "beh"
+
+
+async def test_topic_with_another_name_inherits_no_copy(site: Site) -> None:
+    await fill(site)
+    await restore(site, "--as=other")
+    for _ in ("before its first copy", "after it"):
+        failed = await site.cute("export", "other", "--history", site.path, code=1)
+        assert "offsets 0 to 1 of other" in failed.stderr
+        assert await exported(site, "other", "--skip-gaps") == "ghi"
+        await site.cute("history", "copy", "other", site.path)
