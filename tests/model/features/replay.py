@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from operator import itemgetter
+from pathlib import Path
 
 from cute_logger.client import AsyncClient, Gap, Record
 from cute_logger.history import AsyncHistoryClient
 
 from ..model import Partition, Row, expect, require
 from ..run import Run, observer, operation
+
+type Stored = tuple[str, Row]
+"""A record, with the name of its partition."""
 
 
 @operation()
@@ -95,6 +100,36 @@ async def replay_across_clusters(run: Run) -> AsyncIterator[None]:
             await _replay(run, log, partition)
 
 
+async def check_whole_replay(run: Run, location: Path, topic: str, expected: list[Stored]) -> None:
+    """Compare strict replays of a topic, by its name and by a pattern, with all that it had."""
+
+    def check(what: str, records: list[Record], wanted: list[Stored]) -> None:
+        found = [(r.stream, _row_of(r)) for r in records]
+        # A restore keeps only the order of each partition, and of each key.
+        by_partition = itemgetter(0)
+        expect(
+            f"{what} of {topic}", sorted(found, key=by_partition), sorted(wanted, key=by_partition)
+        )
+
+    key = run.random.choice([row.key for _, row in expected if row.key] or [b"none"])
+    options = {"consistency": "linearizable", "page_records": run.random.choice([2, 500])}
+    async with AsyncHistoryClient(location, run.cluster.urls, strict=True) as log:
+        by_name = await log.read(topic, limit=len(expected) + 1, consistency="linearizable")
+        check("replay by name", by_name, expected)
+        check("replay by pattern", await log.read_log(f"{topic}*", **options), expected)
+        newest_first = await log.read_log(f"{topic}*", order="desc", **options)
+        check("descending replay", newest_first[::-1], expected)
+        of_key = await log.read_log(f"{topic}*", key=key, **options)
+        check("replay by key", of_key, [each for each in expected if each[1].key == key])
+    exported = await run.cute("export", topic, "--history", location)
+    expect(f"lines of the export of {topic}", exported.count(b"\n"), len(expected))
+    run.counts["replays of restored topics"] += 1
+
+
+def _row_of(record: Record) -> Row:
+    return Row(record.offset, record.key, record.value, tuple(record.header_list), record.timestamp)
+
+
 def _pattern(partition: Partition) -> str:
     return f"{partition.topic}@{partition.number}"
 
@@ -102,14 +137,19 @@ def _pattern(partition: Partition) -> str:
 async def _replay(run: Run, log: AsyncClient, partition: Partition) -> list[range]:
     """Compare a read by offset, and one in the global order, with the model; return the holes."""
     what, records, holes = f"replay of {partition.name}", list[Record](), list[range]()
+    partition.allow_removals()
+    start = None
     while True:
         try:
-            start = holes[-1].stop if holes else None
             async for page in log.read_pages(partition.name, start, consistency="linearizable"):
                 records += page.records
             break
         except Gap as gap:
-            holes.append(range(gap.start, gap.end))
+            start = gap.end
+            if gap.facts["why"] == "compacted":  # a tombstone that a late copy may have missed
+                require(partition.was_compacted, f"{what}: {gap.detail}")
+            else:
+                holes.append(range(gap.start, gap.end))
     lacking = _compare(what, partition, records)
     require(all(any(n in each for each in holes) for n in lacking), f"{what} lacks {lacking}")
     run.counts["trimmed records replayed"] += sum(r.offset < partition.start for r in records)
@@ -123,7 +163,7 @@ async def _replay(run: Run, log: AsyncClient, partition: Partition) -> list[rang
 def _compare(what: str, partition: Partition, records: list[Record]) -> list[int]:
     """Check the records and their order; return the offsets that are missing, and not compacted."""
     offsets = {each.offset for each in records}
-    rows = [Row(r.offset, r.key, r.value, tuple(r.header_list), r.timestamp) for r in records]
+    rows = [*map(_row_of, records)]
     expect(what, rows, [each.row for each in partition.entries if each.row.offset in offsets])
     partition.allow_removals()
     own = partition.entries[partition.first :]  # a restored stream never had the earlier ones

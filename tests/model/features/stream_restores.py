@@ -22,6 +22,7 @@ from support.command import cute
 from ..model import Content, Partition, Row, expect, require, rows_of
 from ..run import Run, eventually, listed, operation
 from .backups import backup, location_of
+from .replay import check_whole_replay
 from .streams import LAG_MS, delete
 
 REFUSAL = re.compile(r"is in a gap|no backup|is damaged|is missing|are missing|cannot be read")
@@ -193,6 +194,32 @@ async def restore_deleted_stream(run: Run) -> None:
     records = [content.record() for content in contents]
     again = await run.log.produce(partition.name, records, idempotency_key=key)
     expect("the retry", (again.duplicate, again.first_offset), (True, receipt.first_offset))
+
+
+@operation(weight=0.3)
+async def replay_restored_topic(run: Run) -> None:
+    """Copy a topic to history, trim, delete and restore it, and replay all that it ever had."""
+    topic = f"replayed-{len(run.model.history)}-topic"
+    await run.create(topic, {"segment.bytes": 16_384}, run.random.choice([2, 3]))
+    history, group = run.folder / f"history-of-{topic}", f"copy-of-{topic}"
+    for number in range(run.random.randint(1, 2)):
+        partitions = run.model.topic(topic)
+        first = run.random.choice(partitions)
+        await run.append(first, run.some(first))
+        await _append_to_some(run, topic)
+        await run.cute("history", "copy", topic, history, "--group", group)
+        for partition in partitions:
+            await _trim(run, partition)
+        await run.log.trim(first.name, before := run.random.randint(first.start or 1, first.end))
+        first.trim(before)
+        rows = [(each.name, entry.row) for each in partitions for entry in each.entries]
+        expected, location = {topic: _saved_topic(run, topic)}, run.folder / f"{topic}-{number}"
+        await run.cute("backup", "create", location)
+        await delete(run, topic)
+        require(await _restore(run, [topic], expected, str(location)), "a backup was not enough")
+        await check_whole_replay(run, history, topic, rows)
+    await run.log.delete_group(group)
+    await delete(run, topic)
 
 
 async def _is_accepted(run: Run, topic: str, config: Mapping[str, int | str | bool]) -> bool:
