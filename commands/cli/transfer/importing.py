@@ -220,7 +220,7 @@ class ImportRun:
                 await self._buffer(record, b"", name, size)  # an import by key resumes nothing
 
     async def _buffer(self, record: Record, said: bytes, name: str, size: int) -> None:
-        """Add a record to the buffer of the partition `name`, and send the buffers that are full."""
+        """Add a record to the buffer of the partition `name`, and send the full buffers."""
         if holder := self._buffered_keys.other_holder(record.key, name):
             self._targets[holder].count_cut(int(self._partitions[0].config["dedupe.max.entries"]))
             await self._send_partition(holder)

@@ -185,7 +185,7 @@ class Copies:
         if last is None or start >= bounds.high_watermark:
             return
         info = await self._cluster.stream(bounds.stream)
-        if has_tombstones(info, last.stream_id, start):
+        if has_tombstones(info, bounds.stream_id, start):
             return
         is_proven = copy.partition.proven_end == last.end
         if is_proven and not await run(copy.partition.catalog.is_late, last, info.config):

@@ -19,8 +19,9 @@ from .conftest import OLD_MS, Site
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.parametrize("is_restored", [False, True])
 async def test_replay_does_not_warn_of_a_tombstone_that_waits(
-    start_node: Callable, tmp_path: Path, caplog: Any
+    start_node: Callable, tmp_path: Path, caplog: Any, is_restored: bool
 ) -> None:
     url = (await start_node(compaction_period=30)).config.http_url
     async with AsyncClient(url) as log:
@@ -36,7 +37,11 @@ async def test_replay_does_not_warn_of_a_tombstone_that_waits(
             return b"erased" not in [record.value for record in await log.read("logs", 1)]
 
         await until(is_compacted, "the compaction")
-        for _ in ("before the next copy", "after it"):
+        if is_restored:
+            await site.cute("backup", "create", tmp_path / "backups")
+            await log.delete_stream("logs")
+            await site.cute("backup", "restore-stream", tmp_path / "backups", "logs")
+        for _ in ["before the next copy"] + ["after it"] * (not is_restored):
             async with AsyncHistoryClient(site.path, url, strict=True) as replay:
                 assert [each.value for each in await replay.read("logs")] == [b"old", None, b"v"]
             assert "may reappear" not in caplog.text
