@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from cute_logger.client import NoLeader, Page, Record
-from cute_logger.client.aio.concurrency import REQUESTS_MAX
 from cute_logger.commands.reading.plan import find_records, newest_ranges
 from cute_logger.commands.reading.ranges import Range
 
@@ -32,16 +31,17 @@ async def test_newest_matches_are_found_past_pages_without_matches(partition: st
 
 
 async def test_merge_ends_at_the_first_timeout() -> None:
-    asked = []
+    """Partitions take turns on the link, so each would wait for its own timeout."""
+    timed_out = []
 
     async def read(stream: str, *_args: Any, **_options: Any) -> AsyncGenerator[Page]:
-        asked.append(stream)
-        await asyncio.sleep(0)
-        if stream != "s@0":
-            raise NoLeader("no leader")
-        yield page(1)
+        for _ in range(1 if stream == "s@0" else 100):
+            await asyncio.sleep(0)
+        timed_out.append(stream)
+        raise NoLeader("no leader")
+        yield
 
-    ranges = {f"s@{number}": Range(f"s@{number}", None, None) for number in range(40)}
+    ranges = {f"s@{number}": Range(f"s@{number}", None, None) for number in range(8)}
     with pytest.raises(NoLeader):
         await anext(find_records(read, ranges, None, None, print))
-    assert 1 < len(asked) <= REQUESTS_MAX
+    assert timed_out == ["s@0"]
