@@ -43,6 +43,8 @@ class Inherited:
 
         The others need no look at the location: their inherited records precede the reader.
         """
+        if probe.consistency != "local" or probe.min_index:
+            await cluster.log_page(replace(probe, until=0))  # the listing follows only the session
         ids = {
             first_partition(info.name) if info.partitions else info.name: info.id
             for info in await cluster.streams(checked_patterns(probe.streams).split(","))
