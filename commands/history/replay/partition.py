@@ -6,6 +6,7 @@ import threading
 from bisect import bisect_left
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
 
@@ -33,7 +34,8 @@ class Hole(NamedTuple):
     reason: str
 
 
-class LateCopy(NamedTuple):
+@dataclass(frozen=True)
+class LateCopy:
     """The first record that compaction removed before an overdue copy. It may be a tombstone."""
 
     offset: int
