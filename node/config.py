@@ -278,6 +278,12 @@ class NodeConfig:
         " catches up, so that they do not fill the link between the sites. A voter ignores it.",
         replica="keeps_readers",
     )
+    kafka_auto_create_topics: bool = _setting(
+        True,
+        parse_flag,
+        "Create a missing topic when a Kafka client asks for it, as Kafka's"
+        " `auto.create.topics.enable`; the leader's value applies. On by default.",
+    )
     kafka_partitions: int = _setting(
         1,
         Number(1, PARTITIONS_MAX),

@@ -71,6 +71,7 @@ _SECTIONS: Final = {
     ),
     "Kafka": (
         "--kafka-advertise",
+        "--kafka-auto-create-topics",
         "--kafka-partitions",
         "--kafka-session-timeout",
         "--kafka-heartbeat-interval",

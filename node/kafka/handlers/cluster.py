@@ -68,7 +68,7 @@ async def describe_cluster(call: Call) -> Values:
 
 
 async def metadata(call: Call) -> Values | Listing | None:
-    """Describe brokers, leader and topics; create missing topics if the client asks for that."""
+    """Describe brokers, leader and topics; create missing topics if client and leader agree."""
     broker, wanted = call.broker, call.fields["topics"]
     if broker.context.fitness.unfit == "not_a_member":
         await reset(call)  # clients keep asking a broker that responds
@@ -184,6 +184,9 @@ def _visible_partitions(call: Call, topic: Values) -> int:
 async def _create_topics(call: Call, names: list[str]) -> dict[str, int]:
     """Create topics with the default settings; return the error of each that was not created."""
     broker = call.broker
+    if not broker.context.config.kafka_auto_create_topics:
+        # A follower that could not ask the leader does not know that the topics are missing.
+        return {} if broker.is_leading else dict.fromkeys(names, LEADER_NOT_AVAILABLE)
     failures: list[Exception] = []
 
     async def create(name: str) -> bool:
@@ -211,7 +214,7 @@ async def _create_topics(call: Call, names: list[str]) -> dict[str, int]:
 
 
 def _missing_topics(call: Call, names: list[str | None]) -> list[str]:
-    """Return the requested topics that do not exist and may be created automatically."""
+    """Return the requested topics that do not exist, and that the client wants and may create."""
     topics, caller = call.broker.topics, call.caller
     return [
         name

@@ -36,7 +36,9 @@ from ..protocol.errors import (
     to_refusal,
 )
 from ..protocol.fields import Values
+from ..protocol.messages import DESCRIBE_CONFIGS, MESSAGES
 from ..shared_writes import existing_topic, refuse_if_missing, write_together
+from .relay import forward_to_leader
 
 TOPIC: Final = 2
 BROKER: Final = 4
@@ -105,7 +107,7 @@ def _fixed_settings(voters: int) -> dict[str, str]:
 
 def _broker_settings(voters: int, config: NodeConfig) -> dict[str, str]:
     return _fixed_settings(voters) | {
-        "auto.create.topics.enable": "true",
+        "auto.create.topics.enable": str(config.kafka_auto_create_topics).lower(),
         "default.replication.factor": str(voters),
         "delete.topic.enable": "true",
         "num.partitions": str(config.kafka_partitions),
@@ -204,8 +206,12 @@ def _format_value(name: str, value: int | str | bool) -> str:
     return _AS_SENT if (name, value) == (_COMPRESSION, "none") else str(value)
 
 
-async def describe_configs(call: Call) -> Listing:
+async def describe_configs(call: Call) -> Values | Listing:
+    """Describe topics' and brokers' settings. The leader's apply, so a follower asks for those."""
     resources = deduplicate(call.fields["resources"], "type", "name")
+    is_for_leader = not call.broker.is_leading and any(each["type"] == BROKER for each in resources)
+    if is_for_leader and (response := await forward_to_leader(call, MESSAGES[DESCRIBE_CONFIGS])):
+        return response
     described = describe_each(resources, partial(_describe_resource, call, call.broker.cluster))
     return Listing({"resources": described}, is_short=len(resources) == 1)
 

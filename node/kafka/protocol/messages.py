@@ -30,6 +30,7 @@ FETCH: Final = 1
 METADATA: Final = 3
 SASL_HANDSHAKE: Final = 17
 API_VERSIONS: Final = 18
+DESCRIBE_CONFIGS: Final = 32
 SASL_AUTHENTICATE: Final = 36
 
 _TABLE: Final = """

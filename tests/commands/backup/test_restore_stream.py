@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from confluent_kafka import Producer
 
 from cute_logger.client import AsyncClient, Gap, IdempotencyConflict, Record
 from cute_logger.client.internal import count_open_letters
@@ -278,6 +281,26 @@ def test_batches_cover_holes_that_no_single_batch_can() -> None:
     assert [each.base_offset for each in batches] == [2, *ends[:-1]]
     assert (ends[-1], sum(each.count for each in batches)) == (5 * SPAN_MAX, 5)
     assert max(each.span for each in batches) == SPAN_MAX
+
+
+@pytest.mark.real
+async def test_kafka_producer_may_keep_running_without_automatic_creation(
+    node: Node, client: AsyncClient, backup
+) -> None:
+    node.context.config = replace(node.context.config, kafka_auto_create_topics=False)
+    await client.create_stream("orders")
+    server = ":".join(map(str, node.config.http))
+    producer = Producer({"bootstrap.servers": server, "enable.idempotence": True, "log_level": 0})
+    producer.produce("orders", "old")
+    assert await asyncio.to_thread(producer.flush, 60) == 0
+    await backup("create")
+    await client.delete_stream("orders")
+    producer.produce("orders", "new")
+    listed = await asyncio.to_thread(producer.list_topics, "orders", 60)
+    assert listed.topics["orders"].error is not None
+    assert (await backup("restore-stream", "orders"))["records"] == 1
+    assert await asyncio.to_thread(producer.flush, 60) == 0
+    assert [each.value async for each in client.read_iter("orders")] == [b"old", b"new"]
 
 
 async def test_as_many_other_records_do_not_pass_for_a_finished_restore(
