@@ -1,17 +1,31 @@
-"""Carrying a group's progress to a new position: another pattern, or to or from a pattern."""
+"""Switching a group to another position: another pattern, or to or from a pattern.
+
+The positions that cover the same streams are removed, so that no program can return to them. Their
+progress in any other stream becomes an offset in that stream.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...client.errors import InvalidRequest, LeaseLost
-from ...client.internal import commit_metadata, require_latest_state
+from ...client.errors import InvalidRequest, LeaseLost, Refused
+from ...client.internal import commit_metadata, remove_position, require_latest_state
 from ...client.partitions import first_partition, stored_name
 from ...common.patterns import Patterns
+from ...replication.model.partitions import base_stream_name
 from ...replication.model.patterns import is_global_order
-from .calls import map_concurrently
-from .group_moves import MovePlan, holder_text, kafka_conflict, last_index, plan_move
+from .calls import Outcome, apply_each, map_concurrently
+from .group_moves import (
+    MovePlan,
+    apply_move,
+    holder_text,
+    kafka_conflict,
+    last_index,
+    plan_move,
+    plan_move_to_time,
+)
 from .losses import offset_after
 from .selection import public_name
 
@@ -36,99 +50,206 @@ class _Progress(NamedTuple):
     partition: StreamInfo
     offset: int
     """Offset of the first record that it has not processed."""
+    source: GroupPosition
     point: _Point | None
-    """The position on a pattern from which `offset` comes, if any."""
+    """The commit from which `offset` comes, if `source` is on a pattern."""
 
 
 @dataclass(frozen=True, slots=True)
-class Continuation:
+class Switch:
     plan: MovePlan
-    skipped_streams: list[str]
+    replaced: list[GroupPosition] = field(default_factory=list)
+    """The positions to remove."""
+    remainder: MovePlan | None = None
+    """The commits that keep their progress in the streams that the new position does not cover."""
+    skipped_streams: list[str] = field(default_factory=list)
     """The partitions that are new to the group, and have records before the new position."""
 
 
-async def plan_continuation(client: AsyncClient, name: str, target: str) -> Continuation:
-    """Plan the commits by which the group `name` continues in `target` from its other positions.
+class _Positions:
+    """A group's committed positions, and its progress under them."""
+
+    def __init__(self, client: AsyncClient, group: GroupInfo) -> None:
+        self._client = client
+        self._group = group
+        self._by_name = {
+            stored_name(each.stream): each for each in group.streams if each.offset is not None
+        }
+        self._patterns = {
+            name: Patterns(name[1:]) for name in self._by_name if is_global_order(name)
+        }
+        self._points: dict[str, _Point] = {}
+
+    async def load_points(self) -> None:
+        for name in self._patterns:
+            metadata = await commit_metadata(self._client, self._group.name, name)
+            self._points[name] = _Point(self._by_name[name].offset or 0, metadata)
+
+    def covering(self, partition: StreamInfo) -> list[GroupPosition]:
+        names = [name for name, each in self._patterns.items() if each.match(partition.name)]
+        return [self._by_name[name] for name in (*names, partition.name) if name in self._by_name]
+
+    def replaced_by(self, target: str, partitions: Iterable[StreamInfo]) -> list[GroupPosition]:
+        """Return the positions, other than `target`'s own, that cover any of its partitions."""
+        found = {each.stream: each for partition in partitions for each in self.covering(partition)}
+        if is_global_order(target):
+            return [each for name, each in found.items() if name != target]
+        return [each for name, each in found.items() if is_global_order(name)]
+
+    def has_gap(self, position: GroupPosition) -> bool:
+        is_trimmed = (position.offset or 0) < position.log_start_offset
+        return is_trimmed or position.stream in self._group.gaps
+
+    async def furthest_in(self, partition: StreamInfo) -> _Progress | None:
+        found = []
+        for source in self.covering(partition):
+            point = self._points.get(source.stream)
+            offset = await point.offset_in(self._client, partition) if point else source.offset
+            found.append(_Progress(partition, offset or 0, source, point))
+        return max(found, key=self._rank, default=None)
+
+    def _rank(self, progress: _Progress) -> tuple[int, bool, _Point]:
+        return progress.offset, not self.has_gap(progress.source), progress.point or _Point(0)
+
+
+async def plan_continuation(client: AsyncClient, name: str, target: str) -> Switch:
+    """Plan the switch by which the group `name` continues in `target` from its other positions.
 
     Raises UnknownGroup; LeaseLost while their consumers run; InvalidRequest if the group would
     repeat or skip a record of a stream that it has read.
     """
     await require_latest_state(client)
-    group = await client.group(name)
+    positions = _Positions(client, await client.group(name))
+    await positions.load_points()
     partitions = await client.streams(target.removeprefix("@"))
-    committed = {
-        stored_name(each.stream): each for each in group.streams if each.offset is not None
-    }
-    if target in committed and is_global_order(target):
-        raise InvalidRequest(f"group {name} already has a position on {target}")
-    if not is_global_order(target):
-        partitions = [each for each in partitions if each.name not in committed]
-    patterns = [
-        (Patterns(key[1:]), each) for key, each in committed.items() if is_global_order(key)
-    ]
-
-    points = {
-        each.stream: _Point(each.offset or 0, await commit_metadata(client, name, each.stream))
-        for _, each in patterns
-    }
-
-    async def progress_in(partition: StreamInfo) -> _Progress | None:
-        sources = [position for pattern, position in patterns if pattern.match(partition.name)]
-        if partition.name in committed:
-            sources.append(committed[partition.name])
-        return await _furthest(client, group, partition, sources, points)
-
-    known = [*filter(None, await map_concurrently(progress_in, partitions))]
-    if not known:
+    replaced = positions.replaced_by(target, partitions)
+    if not replaced:
         raise InvalidRequest(
-            f"group {name} has nothing to continue in {target}: it has its own position there, or"
-            " no other position covers it"
+            f"group {name} has nothing to continue in {target}: no other position covers it"
         )
-    if members := await kafka_conflict(client, name, [each.partition.name for each in known]):
-        raise LeaseLost(f"{name} was not moved: {members}")
+    await _check_stopped(client, name, replaced, partitions)
+    known = [*filter(None, await map_concurrently(positions.furthest_in, partitions))]
+    for progress in known:
+        _check_complete(name, positions, progress)
     covered = {each.partition.name for each in known}
     others = [each for each in partitions if each.name not in covered]
     if is_global_order(target):
-        return await _continue_on_pattern(client, name, target, known, others)
-    offsets = {public_name(each): each.log_start_offset for each in others}
-    offsets |= {public_name(each.partition): each.offset for each in known}
-    return Continuation(await plan_move(client, name, offsets), [])
+        plan, skipped = await _continue_on_pattern(client, name, target, known, others)
+    else:
+        offsets = {public_name(each): each.log_start_offset for each in others}
+        offsets |= {public_name(each.partition): each.offset for each in known}
+        plan, skipped = await plan_move(client, name, offsets), []
+    remainder = await _plan_remainder(client, name, positions, replaced, partitions)
+    return Switch(plan, replaced, remainder, skipped)
 
 
-async def _furthest(
+async def plan_start_over(client: AsyncClient, name: str, target: str) -> Switch:
+    """Plan the switch by which the group `name` begins at the first record of `target`.
+
+    Raises LeaseLost while the consumers of its other positions run.
+    """
+    plan = await plan_move_to_time(client, name, target, 0)
+    if plan.is_new:
+        return Switch(plan)
+    positions = _Positions(client, await client.group(name))
+    await positions.load_points()
+    partitions = await client.streams(target.removeprefix("@"))
+    replaced = positions.replaced_by(target, partitions)
+    await _check_stopped(client, name, replaced, partitions)
+    remainder = await _plan_remainder(client, name, positions, replaced, partitions)
+    return Switch(plan, replaced, remainder)
+
+
+async def apply_switch(client: AsyncClient, switch: Switch) -> Outcome:
+    """Commit the planned offsets. Raises LeaseLost, before any commit, if a consumer runs."""
+    switch.plan.check()
+    if switch.remainder is not None:
+        outcome = await apply_move(client, switch.remainder)
+        if outcome.failed or outcome.unknown:
+            return outcome
+    return await apply_move(client, switch.plan)
+
+
+async def remove_replaced(client: AsyncClient, switch: Switch) -> Outcome:
+    """Remove the positions that an applied switch replaces, unless they were used meanwhile.
+
+    Nodes of the previous release cannot: their positions are neither `done` nor `failed`.
+    """
+    if not switch.replaced:
+        return Outcome()
+    name = switch.plan.group
+    planned = {each.stream: each.committed_at for each in switch.replaced}
+    await require_latest_state(client)
+    current = {each.stream: each.committed_at for each in (await client.group(name)).streams}
+    if used := [stream for stream, at in planned.items() if current.get(stream, at) != at]:
+        return Outcome(failed=dict.fromkeys(used, "a consumer has used it meanwhile"))
+    kept = set[str]()
+
+    async def remove(stream: str) -> None:
+        try:
+            await remove_position(client, name, first_partition(stream))
+        except Refused as refusal:
+            if refusal.code != "method_not_allowed":
+                raise
+            kept.add(stream)
+
+    outcome = await apply_each(remove, planned)
+    outcome.done = [stream for stream in outcome.done if stream not in kept]
+    return outcome
+
+
+async def _check_stopped(
+    client: AsyncClient, group: str, replaced: list[GroupPosition], partitions: list[StreamInfo]
+) -> None:
+    holder = next(filter(None, map(holder_text, replaced)), None)
+    if holder := holder or await kafka_conflict(client, group, [each.name for each in partitions]):
+        raise LeaseLost(f"{group} was not moved: {holder}")
+
+
+def _check_no_jobs(group: str, positions: list[GroupPosition]) -> None:
+    for position in positions:
+        if (jobs := position.jobs) is not None and (jobs.free or jobs.delayed or jobs.blocked):
+            raise InvalidRequest(
+                f"group {group} has open jobs in {position.stream}: let its workers finish"
+            )
+
+
+def _check_complete(group: str, positions: _Positions, progress: _Progress) -> None:
+    """Raise InvalidRequest unless an offset is all there is to know about the progress."""
+    _check_no_jobs(group, positions.covering(progress.partition))
+    if positions.has_gap(progress.source):
+        raise InvalidRequest(
+            f"records of {progress.source.stream} were removed before group {group} read them:"
+            " move that position past them first"
+        )
+
+
+async def _plan_remainder(
     client: AsyncClient,
-    group: GroupInfo,
-    partition: StreamInfo,
-    sources: list[GroupPosition],
-    points: dict[str, _Point],
-) -> _Progress | None:
-    found = []
-    for position in sources:
-        _check_complete(group, position)
-        point = points.get(position.stream)
-        offset = await point.offset_in(client, partition) if point else position.offset or 0
-        found.append(_Progress(partition, offset, point))
-    return max(found, key=lambda each: each.offset, default=None)
-
-
-def _check_complete(group: GroupInfo, position: GroupPosition) -> None:
-    """Raise unless the position is at rest, and its offset is all there is to know about it."""
-    if holder := holder_text(position):
-        raise LeaseLost(f"{group.name} was not moved: {holder}")
-    if (jobs := position.jobs) is not None and (jobs.free or jobs.delayed or jobs.blocked):
-        raise InvalidRequest(
-            f"group {group.name} has open jobs in {position.stream}: let its workers finish"
-        )
-    if position.stream in group.gaps or (position.offset or 0) < position.log_start_offset:
-        raise InvalidRequest(
-            f"records of {position.stream} were removed before group {group.name} read them: move"
-            " that position past them first"
-        )
+    group: str,
+    positions: _Positions,
+    replaced: list[GroupPosition],
+    covered: list[StreamInfo],
+) -> MovePlan | None:
+    """Plan commits for the progress of `replaced` outside `covered`, except in empty streams."""
+    patterns = {each.stream for each in replaced if is_global_order(each.stream)}
+    left = {each.name: each for name in patterns for each in await client.streams(name[1:])}
+    topics = {base_stream_name(name) for name, each in left.items() if each.high_watermark}
+    for each in covered:
+        left.pop(each.name, None)
+    partitions = [each for name, each in left.items() if base_stream_name(name) in topics]
+    found = filter(None, await map_concurrently(positions.furthest_in, partitions))
+    kept = [each for each in found if each.source.stream in patterns]
+    for progress in kept:
+        _check_no_jobs(group, positions.covering(progress.partition))
+    offsets = {public_name(each.partition): each.offset for each in kept}
+    return await plan_move(client, group, offsets) if offsets else None
 
 
 async def _continue_on_pattern(
     client: AsyncClient, group: str, target: str, known: list[_Progress], others: list[StreamInfo]
-) -> Continuation:
+) -> tuple[MovePlan, list[str]]:
+    """Return the move, and the `others` that have records before it."""
     points = await map_concurrently(lambda progress: _point_after(client, progress), known)
     point = max(points)
     offsets = await map_concurrently(lambda each: point.offset_in(client, each.partition), known)
@@ -151,7 +272,7 @@ async def _continue_on_pattern(
         for partition, start in zip(others, starts, strict=True)
         if start > partition.log_start_offset
     ]
-    return Continuation(replace(plan, metadata=point.metadata), skipped)
+    return replace(plan, metadata=point.metadata), skipped
 
 
 async def _point_after(client: AsyncClient, progress: _Progress) -> _Point:

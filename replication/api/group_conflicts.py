@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from ...common.history_groups import is_history_note
+from ..engine.health.clocks import Clocks
 from ..errors import InvalidRequest, LeaseLost, Refused
 from ..model.partitions import base_stream_name, partitions_of
 from ..model.patterns import compile_patterns, is_global_order
@@ -20,6 +21,8 @@ from ..state.stream import Stream
 
 _CHECKS_PER_STEP: Final = 500
 _TOPICS_PER_STEP: Final = 20
+_START_ERROR_MS: Final = 100
+"""Time by which a position's start can seem too early, because log time advances in ticks."""
 
 
 def _has_kafka_reader(machine: StateMachine, group: str, stream: str) -> bool:
@@ -38,6 +41,26 @@ def move_refusal(machine: StateMachine, group: str, stream: str) -> LeaseLost | 
     )
 
 
+def queue_refusal(
+    machine: StateMachine, group: str, stream: str, offset: int | None
+) -> LeaseLost | None:
+    """Refuse a Kafka client's commit of `offset`, or with None its deletion, in a job queue.
+
+    A consumer may only take over from workers that have finished, and only by moving forward.
+    """
+    queue = machine.groups.jobs.find(group, stream)
+    if queue is None:
+        return None
+    start = machine.streams[stream].log_start_offset
+    if offset is not None and offset >= queue.done_to and all(each < start for each in queue.open):
+        return None
+    return LeaseLost(
+        f"the group {group} belongs to workers in {base_stream_name(stream)}, which would repeat"
+        " finished jobs or lose open ones: use another group, or reset this one with `cute group"
+        " commit` or `cute group rm`"
+    )
+
+
 async def receivers(machine: StateMachine, partition: str) -> set[str]:
     """Return the groups that process a partition's new records, so without history's copies."""
     table = machine.groups.position_table
@@ -52,34 +75,41 @@ async def receivers(machine: StateMachine, partition: str) -> set[str]:
     return groups
 
 
-def is_new_position(machine: StateMachine, group: str, name: str, member: str | None) -> bool:
-    """Return whether a group has no offset under `name`, and `member` has no lease there."""
+def may_overlap(machine: StateMachine, group: str, name: str, member: str | None) -> bool:
+    """Return whether `member` begins under `name`, and another position may cover its streams."""
     position = machine.groups.find(group, name)
-    if position is None:
-        return True
-    is_renewal = position.lease is not None and position.lease.member == member
-    return position.offset is None and not is_renewal
-
-
-async def start_refusal(machine: StateMachine, group: str, name: str) -> InvalidRequest | None:
-    """Refuse a new position if the group has processed some of its records under another name."""
+    if position is not None and position.lease is not None and position.lease.member == member:
+        return False
     table = machine.groups.position_table
-    if group not in table.groups():
-        return None
+    has_other = table.groups().get(group, 0) > (position is not None)
+    return has_other and (is_global_order(name) or group in table.pattern_counts)
+
+
+async def start_refusal(
+    machine: StateMachine, clocks: Clocks, group: str, name: str
+) -> InvalidRequest | None:
+    """Refuse a position if the group has processed some of its records under another name.
+
+    That is a new position, or one that the group has left for the other.
+    """
+    table = machine.groups.position_table
     others = table.streams_of(group) if is_global_order(name) else [*table.patterns]
     async for step in in_steps(_shared_streams(machine, group, name, others), _CHECKS_PER_STEP):
         for other, stream in filter(None, step):
-            if _has_processed(machine, group, other, stream):
+            if _has_processed(machine, group, other, stream) and (
+                _is_new(machine, group, name)
+                or _was_left(machine, clocks, group, name, other, stream)
+            ):
                 return _other_position(group, name, other, stream.name)
     return None
 
 
 async def subscription_refusal(
-    machine: StateMachine, group: str, topics: Iterable[str]
+    machine: StateMachine, clocks: Clocks, group: str, topics: Iterable[str]
 ) -> Refused | None:
     """Refuse a Kafka consumer that would repeat the work of the group's workers or patterns."""
     groups = machine.groups
-    has_pattern = any(groups.find(group, name) for name in groups.position_table.patterns)
+    has_pattern = group in groups.position_table.pattern_counts
     if not has_pattern and all(owner != group for owner, _ in groups.jobs.queue_keys()):
         return None
     async for step in in_steps(topics, _TOPICS_PER_STEP):
@@ -88,10 +118,10 @@ async def subscription_refusal(
             for name in names:
                 if (refusal := groups.open_jobs_refusal(group, machine.streams[name])) is not None:
                     return refusal
-            # A Kafka consumer may never commit in a quiet partition, so one offset is enough.
-            if has_pattern and not any(groups.find(group, name) for name in names):
-                for name in names:
-                    if (repeated := await start_refusal(machine, group, name)) is not None:
+            if has_pattern:
+                # A Kafka consumer may never commit in a quiet partition, so one offset is enough.
+                for name in [each for each in names if groups.find(group, each)] or names:
+                    if (repeated := await start_refusal(machine, clocks, group, name)) is not None:
                         return repeated
     return None
 
@@ -132,12 +162,38 @@ def _has_processed(machine: StateMachine, group: str, name: str, stream: Stream)
     return max(1, stream.first_index) <= position.offset + is_inside_entry
 
 
+def _is_new(machine: StateMachine, group: str, name: str) -> bool:
+    position = machine.groups.find(group, name)
+    return position is None or position.offset is None
+
+
+def _was_left(
+    machine: StateMachine, clocks: Clocks, group: str, name: str, other: str, stream: Stream
+) -> bool:
+    """Return whether the group stopped in the middle of `stream` under `name`, and began `other`.
+
+    A position with a commit since then is in use beside the other, or was moved on purpose.
+    """
+    own, successor = machine.groups.find(group, name), machine.groups.find(group, other)
+    if own is None or successor is None or successor.started_at is None:
+        return False
+    end = stream.segments.last_index if is_global_order(name) else stream.next_offset
+    if not _has_processed(machine, group, name, stream) or (own.offset or 0) >= end:
+        return False
+    queue = machine.groups.jobs.find(group, name)
+    if queue is not None and queue.any_leased(machine.groups.time_ms) is not None:
+        return False  # its worker must be able to report the job
+    age_ms = machine.groups.now(clocks.log_ms()) - successor.started_at
+    began_at = min(clocks.wall_ms() - age_ms + _START_ERROR_MS, successor.committed_at or 0)
+    return (own.committed_at or 0) < began_at
+
+
 def _other_position(group: str, name: str, other: str, stream: str) -> InvalidRequest:
     target = name if is_global_order(name) else base_stream_name(name)
     command = shlex.join(["cute", "group", "commit", group, target])
     return InvalidRequest(
         f"group {group} has processed records of {stream} under its position {other}, and would"
-        f" repeat them under the new position {name}. Stop its consumers. Then, to continue:"
+        f" repeat them under the position {name}. Stop its consumers. Then, to continue:"
         f" `{command} --continue`; to start over: `{command} --start-over`",
         field="group",
         reason="other_position",

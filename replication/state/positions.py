@@ -6,6 +6,7 @@ and frequent queries (the count, the largest lag) need no scan.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from heapq import nsmallest
 from itertools import islice
@@ -115,6 +116,8 @@ class PositionTable:
         """Group and stream of the positions that have only a lease, and no offset."""
         self.patterns: dict[str, None] = {}
         """The names in `streams` that are patterns."""
+        self.pattern_counts = Counter[str]()
+        """Number of positions on patterns, for the groups that have any."""
         self.kafka_committers: set[str] = set()
         """The groups whose last commit since this node started came from a Kafka client. It is for
         monitoring only: without a leader epoch, a stored position does not show this.
@@ -180,6 +183,8 @@ class PositionTable:
             self.text_length += len(group)
             self.count += 1
             self._counts[group] = self._counts.get(group, 0) + 1
+            if is_global_order(stream):
+                self.pattern_counts[group] += 1
         found.by_group[group] = position
         found.lowest.update(group, position.offset)
         self.on_change(stream)
@@ -200,6 +205,10 @@ class PositionTable:
         self.on_remove(group, stream)
         self._uncommitted.pop((group, stream), None)
         self.count -= 1
+        if is_global_order(stream):
+            self.pattern_counts[group] -= 1
+            if not self.pattern_counts[group]:
+                del self.pattern_counts[group]
         self._counts[group] -= 1
         if not self._counts[group]:
             del self._counts[group]

@@ -66,6 +66,20 @@ async def test_commands_use_and_restore_a_topic(url: str, tmp_path: Path) -> Non
     assert await run("read copy@2") == ["t@2"]
 
 
+async def test_group_continues_there_and_back(url: str, log: Client) -> None:
+    """These nodes cannot remove the old position, so the command warns."""
+    log.create_stream("t")
+    for number, pattern in enumerate(["t", "t,u", "t"]):
+        if number:
+            done = await cute_here(
+                *f"group commit g @{pattern} --continue".split(), CUTE_SERVER=url
+            )
+            assert (done.code, "too old to remove" in done.stderr) == (0, True), done.stderr
+        log.produce("t", str(number))
+        with log.consume_log(pattern, group="g", until_empty=True) as records:
+            assert [int(record.value) for record in records] == [number]
+
+
 def test_client_decodes_responses_of_a_released_node(log: Client) -> None:
     assert [node.id for node in log.cluster().nodes] == ["n1"]
     assert log.create_stream("s").name == "s"

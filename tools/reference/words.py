@@ -85,6 +85,7 @@ CODES: Final = {
         "beyond_high_watermark",
         "limit_reached",
     ),
+    "delete_offset": ("lease_lost",),
     "acquire_lease": ("lease_lost", "offset_trimmed", "limit_reached"),
     "list_jobs": ("unknown_group",),
     "resend": (

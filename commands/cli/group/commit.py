@@ -6,7 +6,7 @@ import re
 import shlex
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -35,7 +35,13 @@ from ...admin.group_moves import (
     plan_move_to_time,
 )
 from ...admin.mistaken_names import find_group
-from ...admin.new_positions import plan_continuation
+from ...admin.new_positions import (
+    Switch,
+    apply_switch,
+    plan_continuation,
+    plan_start_over,
+    remove_replaced,
+)
 from ...admin.selection import is_topic, require_partition
 from ...reading.position import Position
 from ..reading.global_order import index_before_last, warn_of_unmatched_patterns
@@ -97,15 +103,14 @@ class NegativeArgumentCommand(click.Command):
     "is_continuing",
     "--continue",
     is_flag=True,
-    help="Create the position STREAM, such as a new pattern, at the point that the group has"
-    " reached under its other positions.",
+    help="Switch to the position STREAM, such as another pattern, at the point that the group has"
+    " reached. Its other positions in the same streams are removed.",
 )
 @click.option(
     "is_starting_over",
     "--start-over",
     is_flag=True,
-    help="Create the position STREAM at the first record, so that the group repeats the work of"
-    " its other positions.",
+    help="Like --continue, but begin at the first record, so that the group repeats its work.",
 )
 @dry_run_option
 @click.option("--lease", type=click.IntRange(min=0), help="Number of the currently held lease.")
@@ -142,8 +147,9 @@ async def commit(
     if is_continuing or is_starting_over:
         _check_one_target(position, is_all, lease is not None, is_continuing, is_starting_over)
         async with connected_client(server) as client:
-            plan = await _plan_new_position(client, name, stream, is_continuing=is_continuing)
-            return await _create_position(client, plan, is_dry=is_dry, as_json=as_json)
+            plan_switch = plan_continuation if is_continuing else plan_start_over
+            switch = await plan_switch(client, name, checked_position(stream))
+            return await _switch(client, switch, is_dry=is_dry, as_json=as_json)
     scope = None if position is None else stream
     position = _checked_target(stream, position, is_all=is_all)
     if lease is not None and (is_all or is_dry):
@@ -202,28 +208,44 @@ def _checked_target(stream: str, position: Position | None, *, is_all: bool) -> 
     return position
 
 
-async def _plan_new_position(
-    client: AsyncClient, group: str, stream: str, *, is_continuing: bool
-) -> MovePlan:
-    target = checked_position(stream)
-    if not is_continuing:
-        return await plan_move_to_time(client, group, target, 0)
-    continuation = await plan_continuation(client, group, target)
-    for name in continuation.skipped_streams[:GROUPS_SHOWN]:
-        print_note(f"{name} is new to {group}, which gets none of its records before this position")
-    return continuation.plan
-
-
-async def _create_position(
-    client: AsyncClient, plan: MovePlan, *, is_dry: bool, as_json: bool
-) -> int:
+async def _switch(client: AsyncClient, switch: Switch, *, is_dry: bool, as_json: bool) -> int:
+    plan = switch.plan
+    if switch.remainder is not None:
+        switch.remainder.check()
+        plan = replace(plan, moves=[*plan.moves, *switch.remainder.moves])
     plan.check()
-    outcome = Outcome() if is_dry else await apply_move(client, plan)
+    for name in switch.skipped_streams[:GROUPS_SHOWN]:
+        print_note(
+            f"{name} is new to {plan.group}, which gets none of its records before this position"
+        )
+    moved = Outcome() if is_dry else await apply_switch(client, switch)
+    is_moved = not (is_dry or moved.failed or moved.unknown)
+    removed = await remove_replaced(client, switch) if is_moved else Outcome()
     if as_json:
-        print_json(_plan_fields(plan) | failure_fields(outcome))
+        failures = Outcome([], moved.failed | removed.failed, moved.unknown | removed.unknown)
+        replaced = [{"stream": each.stream, "offset": each.offset} for each in switch.replaced]
+        print_json(_plan_fields(plan) | {"replaced": replaced} | failure_fields(failures))
     else:
         _print_moves(plan)
-    return report_failures(outcome, "moved")
+    if is_dry or is_moved:
+        _note_replaced(switch, removed, is_dry=is_dry)
+    return report_failures(moved, "moved") or report_failures(removed, "removed")
+
+
+def _note_replaced(switch: Switch, removed: Outcome, *, is_dry: bool) -> None:
+    for position in switch.replaced:
+        text = f"the old position {position.stream}, at offset {position.offset}"
+        if is_dry:
+            print_note(f"this would remove {text}")
+        elif position.stream in removed.done:
+            print_note(f"removed {text}")
+        elif not (removed.failed or removed.unknown):
+            print_note(
+                f"warning: the nodes are too old to remove {text}, and a program that returns to it"
+                " repeats work. After their upgrade, remove it with --continue"
+            )
+    if removed.failed:
+        print_note(f"stop all consumers and workers of {switch.plan.group}, and run this again")
 
 
 def _require_effect(group: str, stream: str, patterns: list[str], *, has_position: bool) -> None:

@@ -15,6 +15,7 @@ from cute_logger.replication.runtime.steps import next_step
 from ...requests.problems import Problem
 from ...requests.writes.late_writes import check_on_leader
 from ..calls import Call, Outcome
+from ..job_queues import check_queue_kept
 from ..protocol.errors import (
     FENCED_LEADER_EPOCH,
     NONE,
@@ -88,6 +89,7 @@ class _CommitRequest:
             call.check("write", stream=stream)
             check_on_leader(call.write, stream)
             commit = build_commit(call.fields["group"], stream, partition)
+            check_queue_kept(call.broker, commit.group, stream, commit.offset)
             self.keeps_order &= call.broker.context.live_replica().groups.submit_commit(
                 commit, self._committer, on_outcome, timeout_s=call.timeout_s
             )

@@ -17,10 +17,12 @@ from ..groups.consumer_group import Consumer, ConsumerGroup
 from ..groups.coordinator import AnyGroup
 from ..groups.group import EMPTY, STABLE, SYNCING
 from ..groups.member import classic_metadata
+from ..job_queues import check_queue_kept
 from ..listings import Listing, describe_each
 from ..protocol.errors import (
     COORDINATOR_LOAD_IN_PROGRESS,
     COORDINATOR_NOT_AVAILABLE,
+    NON_EMPTY_GROUP,
     NONE,
     Refusal,
     group_refusal_of,
@@ -163,6 +165,9 @@ async def _delete_group(call: Call, name: str) -> int:
         call.check("admin", group=name)
         if call.write.has_waited_in_stall():
             check_on_leader(call.write, *await groups.streams_of(name))
+        call.broker.coordinator.check_leading()
+        for stream in groups.queues_of(name):
+            check_queue_kept(call.broker, name, stream, None, NON_EMPTY_GROUP)
         was_there = await call.broker.coordinator.remove(name)
         if not call.write.has_waited_in_stall():  # else a barrier would outdate the check
             await refuse_if_missing(call, partial(groups.check_stored, name))

@@ -28,9 +28,12 @@ async def switch_position(run: Run) -> None:
 
     await run.append(partition, [Content(b"key", b"before")])
     expect("records before the switch", await process(old), [b"before"])
-    await run.append(partition, [Content(b"key", b"after")])
-    with suppress(InvalidRequest):
-        raise Difference(f"{GROUP} got {await process(new)} under {new}")
-    await run.cute("group", "commit", GROUP, new, "--continue")
-    expect("records after the switch", await process(new), [b"after"])
+    for position, value in (new, b"after"), (old, b"back"):
+        await run.append(partition, [Content(b"key", value)])
+        with suppress(InvalidRequest):
+            raise Difference(f"{GROUP} got {await process(position)} under {position}")
+        await run.cute("group", "commit", GROUP, position, "--continue")
+        expect("records after the switch", await process(position), [value])
+        positions = (await run.log.group(GROUP, consistency="linearizable")).streams
+        expect("positions after the switch", [each.stream for each in positions], [position])
     await run.log.delete_group(GROUP)

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 import pytest
 
-from cute_logger.client import AsyncClient, InvalidRequest
+from cute_logger.client import AsyncClient, InvalidRequest, LeaseLost
+from cute_logger.commands.admin.new_positions import (
+    apply_switch,
+    plan_continuation,
+    remove_replaced,
+)
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
@@ -149,3 +155,101 @@ async def test_rewind_of_a_stream_that_is_read_on_a_pattern_is_refused(log, shel
         assert (done.code, "give @orders as the stream" in done.stderr) == (1, True), words
     assert (await shell("group commit g @orders earliest")).code == 0
     assert await process(log, "@orders") == "abcd"
+
+
+async def lags(log: AsyncClient) -> dict[str, int]:
+    return {each.stream: each.lag for each in (await log.group("g")).streams}
+
+
+async def switch_by_commits(log: AsyncClient, position: str) -> None:
+    """Continue as the previous release did, which kept the old position."""
+    await apply_switch(log, await plan_continuation(log, "g", position))
+
+
+@pytest.mark.parametrize(("old", "new"), CHANGES)
+@pytest.mark.parametrize("way", ["--continue", "--start-over", "commits"])
+async def test_return_to_the_old_position_repeats_nothing(log, shell, old, new, way) -> None:
+    await process(log, old)
+    if way == "commits":
+        await switch_by_commits(log, new)
+    else:
+        assert (await shell(f"group commit g {new} {way}")).code == 0
+    await log.produce("orders@0", "e")
+    await log.produce("orders@1", "f")
+    assert await process(log, new) == ("abcdef" if way == "--start-over" else "ef")
+    assert way == "commits" or not any((await lags(log)).values())
+    for position, value in (old, "g"), (new, "h"):
+        await log.produce("orders@1", value)
+        command, _ = await advised_commands(log, position)
+        assert (await shell(command)).code == 0
+        assert await process(log, position) == value
+        assert not any((await lags(log)).values())
+
+
+async def test_narrower_pattern_keeps_the_progress_in_other_streams(log, shell) -> None:
+    await log.produce("returns", "r")
+    await process(log, "@orders,returns")
+    await log.produce("returns", "s")
+    await log.produce("orders@0", "e")
+    assert (await shell("group commit g @orders --continue")).code == 0
+    assert await process(log, "@orders") == "e"
+    assert await lags(log) == {"@orders": 0, "returns": 1}
+    widened = await shell("group commit g @orders,returns --continue")
+    assert (widened.code, "not one point" in widened.stderr) == (1, True)  # it would skip s
+    assert (await shell("group commit g @returns --continue")).code == 0
+    assert await process(log, "@returns") == "s"
+    assert (await shell("group commit g @orders,returns --continue")).code == 0
+    assert await lags(log) == {"@orders,returns": 0}
+
+
+async def test_left_position_is_removed_later_despite_its_gap(log, shell) -> None:
+    await process(log, "orders")
+    await switch_by_commits(log, "@orders")
+    await log.produce("orders@1", "e")
+    await process(log, "@orders")
+    await log.trim("orders@1", 3)
+    assert (await shell("group commit g @orders --continue")).code == 0
+    assert await lags(log) == {"@orders": 0}
+
+
+async def test_left_position_can_be_moved_on_purpose(log) -> None:
+    await process(log, "orders")
+    await switch_by_commits(log, "@orders")
+    await log.produce("orders@0", "e")
+    await process(log, "@orders")
+    await log.commit_offset("g", "orders@0", 1)
+    assert await process(log, "orders@0") == "be"
+
+
+async def test_positions_that_are_used_side_by_side_stay_usable(log) -> None:
+    positions = "@orders", "@ord*"
+    for position in positions:
+        await log.commit_offset("g", position, 0)
+    await asyncio.sleep(0.3)  # beyond the error of a position's start
+    last = (await log.read_log_page("orders")).records[-1]
+    for position in positions:
+        await log.commit_offset("g", position, last.index)
+    for value in "ef":
+        await log.produce("orders@0", value)
+        assert [await process(log, position) for position in positions] == [value, value]
+
+
+async def test_position_that_was_used_during_the_switch_is_kept(log, shell) -> None:
+    await process(log, "@orders")
+    switch = await plan_continuation(log, "g", "@ord*")
+    await log.produce("orders@0", "e")
+    assert await process(log, "@orders") == "e"
+    await apply_switch(log, switch)
+    assert [*(await remove_replaced(log, switch)).failed] == ["@orders"]
+    assert (await shell("group commit g @ord* --continue")).code == 0
+    assert await process(log, "@ord*") == ""
+
+
+async def test_paused_consumer_of_the_old_pattern_is_fenced(log, shell) -> None:
+    await process(log, "@orders")
+    lease = await log.lease("g", "@orders", ttl_ms=1)
+    assert (await shell("group commit g @ord* --continue")).code == 0
+    with pytest.raises(LeaseLost):
+        await log.commit_offset("g", "@orders", lease.offset, lease=lease)
+    with pytest.raises(InvalidRequest, match="would repeat"):
+        await log.lease("g", "@orders")

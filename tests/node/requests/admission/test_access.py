@@ -109,6 +109,7 @@ WAYS = {
     "GET /v1/groups/{group}": Way("read", G),
     "GET /v1/groups/{group}/streams/{stream}/offset": Way("read", f"{P}/offset"),
     "PUT /v1/groups/{group}/streams/{stream}/offset": Way("write", f"{P}/offset", {"offset": 0}),
+    "DELETE /v1/groups/{group}/streams/{stream}/offset": Way("write", f"{P}/offset"),
     "POST /v1/groups/{group}/streams/{stream}/lease": Way("write", f"{P}/lease", {"member": "m"}),
     "DELETE /v1/groups/{group}/streams/{stream}/lease": Way("write", f"{P}/lease", {"member": "m"}),
     "GET /v1/groups/{group}/streams/{stream}/jobs": Way("read", f"{P}/jobs"),
