@@ -75,14 +75,14 @@ async def receivers(machine: StateMachine, partition: str) -> set[str]:
     return groups
 
 
-def may_overlap(machine: StateMachine, group: str, name: str, member: str | None) -> bool:
-    """Return whether `member` begins under `name`, and another position may cover its streams."""
+def needs_start_check(machine: StateMachine, group: str, name: str, member: str | None) -> bool:
+    """Return whether `member` has no lease under `name`, which is new or may overlap another."""
     position = machine.groups.find(group, name)
-    if position is not None and position.lease is not None and position.lease.member == member:
+    if position is None:
+        return True
+    if position.lease is not None and position.lease.member == member:
         return False
-    table = machine.groups.position_table
-    has_other = table.groups().get(group, 0) > (position is not None)
-    return has_other and (is_global_order(name) or group in table.pattern_counts)
+    return position.offset is None or group in machine.groups.position_table.pattern_counts
 
 
 async def start_refusal(
@@ -93,6 +93,8 @@ async def start_refusal(
     That is a new position, or one that the group has left for the other.
     """
     table = machine.groups.position_table
+    if table.groups().get(group, 0) == (table.find(group, name) is not None):
+        return None  # it has no other position
     others = table.streams_of(group) if is_global_order(name) else [*table.patterns]
     async for step in in_steps(_shared_streams(machine, group, name, others), _CHECKS_PER_STEP):
         for other, stream in filter(None, step):

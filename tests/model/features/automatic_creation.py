@@ -14,16 +14,14 @@ from ..run import Run, eventually, operation
 
 @operation(weight=0.1)
 async def ask_for_a_topic_without_automatic_creation(run: Run) -> None:
-    """Restart all nodes with the setting off, since any may lead, and then with it on."""
+    """Restart all nodes with the setting off, which they keep during the next operations."""
     name = f"uncreated-{len(run.steps)}"
-
-    async def restart(**variables: str) -> None:
-        for node in list(run.cluster.http):
-            await run.read_metrics(node)
-            run.kill(node)
-            with patch.dict("os.environ", variables):
-                run.cluster.start(node)
-            await run.leader()
+    for node in run.cluster.http:
+        await run.read_metrics(node)
+        run.kill(node)
+        with patch.dict("os.environ", CUTE_KAFKA_AUTO_CREATE_TOPICS="false"):
+            run.cluster.start(node)
+        await run.leader()
 
     async def expect_missing() -> None:
         async with kafka(("127.0.0.1", run.cluster.http[run.node()])) as end:
@@ -32,7 +30,5 @@ async def ask_for_a_topic_without_automatic_creation(run: Run) -> None:
             (topic,) = (await end.ask("Metadata", topics=topics, **fields))["topics"]
         expect("the error of a missing topic", topic["error"], UNKNOWN_TOPIC_OR_PARTITION)
 
-    await restart(CUTE_KAFKA_AUTO_CREATE_TOPICS="false")
     await eventually(expect_missing)
     expect("streams of that name", await run.log.streams(name), [])
-    await restart()
