@@ -5,7 +5,7 @@ from __future__ import annotations
 import binascii
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -118,6 +118,10 @@ class ImportRun:
         """Count of such keys whose record was appended again instead."""
         self.present_count = 0
         """Count of lost records that were not added, because the stream has them again."""
+        self.trimmed_count = 0
+        """Count of the `present_count` records that a trim or retention has removed since."""
+        self.create_target: Callable[[str, Counter], Target] | None = None
+        """The maker of a partition's target, if its appends need conditions."""
         self.outdated_count = 0
         """Count of lost records that were not added, because their keys have newer writes."""
         self.has_several_sources = False
@@ -137,7 +141,7 @@ class ImportRun:
     @property
     def removed(self) -> int:
         """Count of records that an earlier import appended, and that were removed since."""
-        return sum(target.removed for target in self._targets.values())
+        return self.trimmed_count + sum(target.removed for target in self._targets.values())
 
     @contextmanager
     def report_on_failure(self) -> Iterator[None]:
@@ -264,6 +268,8 @@ class ImportRun:
         return self._targets[name]
 
     def _new_target(self, name: str) -> Target:
+        if self._by_key is None and self.create_target is not None:
+            return self.create_target(name, self._count_more)
         if self._by_key is None:
             return Target(self._client, name, self._count_more, self._is_again, self._skipped)
         return EmptyTarget(
