@@ -121,6 +121,12 @@ class Commit(msgspec.Struct, frozen=True):
     was copied.
     """
 
+    @property
+    def has_holes(self) -> bool:
+        """True if compaction removed some of its records before they were copied."""
+        copied = sum(file.records for file in self.files)
+        return copied + sum(high - low for low, high in self.gaps) < self.end - self.start
+
     def aging_from(self, file: DataFile) -> int:
         """Return the time from which a file's age counts: its newest timestamp, or its copy if the
         timestamps are in seconds.

@@ -326,8 +326,7 @@ async def _with_facts_for_replay(source: Source, head: Commit | None, commit: Co
     was_compacted, late_at = is_compacted(source.info), None
     if head is not None and commit.start:
         was_compacted, late_at = was_compacted or head.was_compacted, head.late_at
-        known = sum(f.records for f in commit.files) + sum(high - low for low, high in commit.gaps)
-        if late_at is None and known < commit.end - commit.start:
+        if late_at is None and commit.has_holes:
             info = await source.cluster.stream(source.partition)  # as it is after the reads
             if not has_tombstones(info, head.stream_id, commit.start):
                 is_late = await asyncio.to_thread(source.catalog.is_late, head, info.config)

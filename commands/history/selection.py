@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -51,24 +51,31 @@ class Selection:
             yield [each for each in records if each.offset in self.offsets]
 
 
-def select_files(
+def read_chains(
     catalogs: Sequence[Catalog], wanted: Wanted, warn: Callable[[str], None]
+) -> dict[Catalog, list[Commit]]:
+    """Return each partition's commits. Raises HistoryError as `select_files` does."""
+    return {each: _checked_commits(each, wanted, warn) for each in catalogs}
+
+
+def select_files(
+    chains: Mapping[Catalog, Sequence[Commit]], wanted: Wanted, warn: Callable[[str], None]
 ) -> list[Selection]:
     """Return the files of a stream that may have wanted records, by partition and offset.
 
     `warn` is called for whatever the import lacks. Raises HistoryError if the files are of several
-    generations and none is chosen; unless `skips_missing`, also for a lost file or commit.
+    generations and none is chosen; unless `skips_missing`, also for a lost file, a gap or a missed
+    tombstone.
     """
-    chains = {each: _checked_commits(each, wanted, warn) for each in catalogs}
-    restores = [pair for commits in chains.values() for pair in _generation_changes(commits)]
+    stream = next(iter(chains)).stream
+    restores = [pair for commits in chains.values() for pair in generation_changes(commits)]
     if wanted.is_lost_only and not restores:
         raise HistoryError(
-            f"no lost records of {catalogs[0].stream} are known, since it has one generation. After"
+            f"no lost records of {stream} are known, since it has one generation. After"
             " a restore, create the stream if it is missing, and run `cute history copy` with"
             " --new-generation"
         )
-    # A generation that began before the last lost record was copied follows an earlier restore.
-    since = max((min(old.copied_at, new.copied_at) for old, new in restores), default=0)
+    since = last_restore_time(restores)
     found, omitted = list[Selection](), set[int]()
     for catalog, commits in chains.items():
         if wanted.is_lost_only:
@@ -84,35 +91,21 @@ def select_files(
         if len(numbers) > 1 and not (wanted.generations or wanted.is_lost_only):
             choices = _options_text(numbers)
             raise HistoryError(f"{catalog.name} has several generations; choose among: {choices}")
+        _check_complete(catalog, commits, parts, wanted, warn)
         found += chosen
     if omitted and found:
-        warn(f"other generations have more of {catalogs[0].stream}: {_options_text(omitted)}")
+        warn(f"other generations have more of {stream}: {_options_text(omitted)}")
     return found
 
 
-def select_since_restore(
-    catalog: Catalog, stream_id: str | None, lost: Sequence[Selection]
-) -> tuple[int, list[Selection]]:
-    """Return the offset from which a partition may have been written since `lost` were lost, and
-    the files with its records from there on. `stream_id` is its current id.
-    """
-    commits = read_chain(catalog).commits
-    if not commits:
-        return 0, []
-    if own := [each.commit.generation for each in lost if each.catalog.name == catalog.name]:
-        oldest = min(own)
-        later = [each for each in commits if each.generation > oldest]
-    else:
-        later = [each for each in commits if each.stream_id == stream_id]
-    start = min((each.start for each in later), default=commits[-1].end)
-    if commits[-1].stream_id != stream_id:
-        return start, []
+def select_current(catalog: Catalog, head: Commit, start: int) -> list[Selection]:
+    """Return the present files with the newest generation's records from offset `start` on."""
     parts = [
         (each, range(max(start, each.start), each.end))
-        for each in catalog.generation_commits(commits[-1], start)
+        for each in catalog.generation_commits(head, start)
     ]
     wanted = Wanted(ALL_TIMES, start, (), is_lost_only=False, skips_missing=True)
-    return start, [*_present_files(catalog, parts, wanted, lambda _: None)]
+    return [*_present_files(catalog, parts, wanted, lambda _: None)]
 
 
 def _options_text(generations: Collection[int]) -> str:
@@ -143,7 +136,15 @@ def _checked_commits(catalog: Catalog, wanted: Wanted, warn: Callable[[str], Non
     return commits
 
 
-def _generation_changes(commits: Sequence[Commit]) -> list[tuple[Commit, Commit]]:
+def last_restore_time(restores: Sequence[tuple[Commit, Commit]]) -> int:
+    """Return the time from which a new generation follows the last restore, in ms.
+
+    One that began before the last lost record was copied follows an earlier restore.
+    """
+    return max((min(old.copied_at, new.copied_at) for old, new in restores), default=0)
+
+
+def generation_changes(commits: Sequence[Commit]) -> list[tuple[Commit, Commit]]:
     return [(old, new) for old, new in pairwise(commits) if old.generation != new.generation]
 
 
@@ -156,7 +157,7 @@ def _lost_parts(
     """
     ends = {each.number: each.end for each in commits}
     lost = []
-    for old, new in _generation_changes(commits):
+    for old, new in generation_changes(commits):
         is_newest = new.generation == commits[-1].generation
         is_wanted = since is None or (is_newest and new.copied_at >= since)
         for commit in (each for each in commits if each.number < new.number):
@@ -175,6 +176,58 @@ def _lost_parts(
     return sorted(lost, key=lambda each: (each[0].number, each[1].start))
 
 
+def _check_complete(
+    catalog: Catalog,
+    commits: Sequence[Commit],
+    parts: Sequence[tuple[Commit, range]],
+    wanted: Wanted,
+    warn: Callable[[str], None],
+) -> None:
+    """Raise HistoryError if wanted records were removed before their copy, unless `skips_missing`.
+
+    A gap at offset 0 is only reported: history begins after it.
+    """
+    predecessors = {new.number: old for old, new in pairwise(commits)}
+    problems: dict[str, None] = {}
+    for commit, offsets in parts:
+        start = max(wanted.start, offsets.start)
+        times = _possible_times(commit, predecessors.get(commit.number))
+        if max(times.start, wanted.times.start) >= min(times.stop, wanted.times.stop):
+            continue
+        for low, high in commit.gaps:
+            if max(low, start) < min(high, offsets.stop):
+                gap = f"the history of {catalog.name} lacks offsets {low} to {high - 1}"
+                if low:
+                    problems[gap] = None
+                else:
+                    warn(gap)
+        if commit.late_at is not None and commit.has_holes and start < offsets.stop:
+            late = (
+                f"the history of {catalog.name} may lack tombstones, so deleted keys may return:"
+                f" its copy from offset {commit.late_at} on came later than delete.retention.ms"
+            )
+            problems[late] = None
+    for problem in problems:
+        if not wanted.skips_missing:
+            raise HistoryError(f"{problem}. --skip-gaps imports the rest")
+        warn(problem)
+
+
+def _possible_times(commit: Commit, previous: Commit | None) -> range:
+    """Return the timestamps of a commit's offsets, with those of the records that it lacks.
+
+    Those are taken to lie between their neighbors, or else between the two copies.
+    """
+    times = [each for file in commit.files for each in (file.min_timestamp, file.max_timestamp)]
+    if not commit.files or any(high == commit.end for _, high in commit.gaps):
+        times.append(commit.copied_at)
+    if previous is None or previous.generation != commit.generation:
+        times.append(ALL_TIMES.start)
+    else:
+        times.append(max((f.max_timestamp for f in previous.files), default=previous.copied_at))
+    return range(min(times), max(times) + 1)
+
+
 def _present_files(
     catalog: Catalog,
     parts: Sequence[tuple[Commit, range]],
@@ -191,10 +244,6 @@ def _present_files(
                 warn(f"{file.name} is missing, and is skipped")
             else:
                 raise MissingFile(f"{file.name} is missing")
-        for low, high in commit.gaps:
-            # Without files, its time is unknown.
-            if high > max(wanted.start, offsets.start) and (files or not commit.files):
-                warn(f"the history of {catalog.name} lacks offsets {low} to {high - 1}")
         if files := [file for file in files if file.name in present]:
             yield Selection(catalog, commit, files, offsets)
     if expired:

@@ -5,24 +5,27 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import click
 import msgspec
 
 from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import UnknownStream
 from cute_logger.client.internal import require_latest_state
-from cute_logger.client.partitions import topic_name
+from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.partitions import first_partition, topic_name
 from cute_logger.client.record import Record
 from cute_logger.common.moments import ALL_TIMES
 from cute_logger.storage.spooled_merge import SpooledMerge
 
 from ...admin.state_streams import is_compacted
 from ...backup.location import parse_location
-from ...history.catalog import COMMITS, Catalog, HistoryError, MissingFile, catalogs_in
+from ...history.catalog import COMMITS, Catalog, Commit, HistoryError, MissingFile, catalogs_in
 from ...platforms.paths import with_slashes
 from ..history import require_extra
 from ..shared.storage_errors import report_errors
@@ -36,6 +39,18 @@ _STREAM_FOLDER = re.compile(r"(?:(.*)/)?stream=([^/]+)/*")
 
 _Batch: TypeAlias = tuple[str | None, list[Record]]
 """Records with the name of their partition, if that is known."""
+
+_Chains: TypeAlias = Mapping[Catalog, Sequence[Commit]]
+
+
+class LostOptions(NamedTuple):
+    """The options of an import with --lost."""
+
+    keeps_newer: bool
+    """True if lost records replace no newer ones in the compacted stream that lost them."""
+    is_again: bool
+    ends: Sequence[tuple[str | None, int]]
+    """The offsets of --restored-end, each with its partition if it names one."""
 
 
 class _Input(NamedTuple):
@@ -58,33 +73,30 @@ async def import_history(
     *,
     client: AsyncClient,
     skip_gaps: bool,
-    is_lost_only: bool,
-    checks_order: bool,
+    lost: LostOptions | None,
 ) -> None:
     """Append the records at `url` from `offset` on that have a timestamp in `times`.
 
     Partitions are merged in commit order. `stream` is the source, unless `url` names one. With
-    `checks_order`, lost records replace no newer ones in the compacted stream that lost them.
+    `lost`, only the records that a restore lost are appended.
     """
     require_extra()
     from ...history.selection import Wanted
-    from .newer_keys import NewerKeys
 
     with report_errors(), ExitStack() as stack:
-        wanted = Wanted(times, offset, generations, is_lost_only, skip_gaps)
+        wanted = Wanted(times, offset, generations, lost is not None, skip_gaps)
         if await asyncio.to_thread(os.path.isfile, url):
             batches, needs_merge = await _read_file(url, wanted)
         else:
-            catalogs, chosen = await asyncio.to_thread(_select, url, stream, wanted)
+            chains = await asyncio.to_thread(_read_chains, url, stream, wanted)
+            if lost is not None:
+                await _require_compared(client, stream, chains, wanted)
+            chosen = await asyncio.to_thread(_select, chains, wanted)
             newer = None
-            if is_lost_only and checks_order and catalogs[0].stream == topic_name(stream):
-                await require_latest_state(client)
-                partitions = await describe_partitions(client, stream)
-                if is_compacted(partitions[0]):
-                    newer = stack.enter_context(closing(NewerKeys()))
-                    lost, ever_lost = await asyncio.to_thread(_select_all_lost, catalogs, wanted)
-                    await newer.load(client, partitions, catalogs[0].location, lost, ever_lost)
-            batches = _read_chosen(importing, chosen, wanted, newer)
+            if lost is not None:
+                newer = await _keep_newer(stack, importing, client, stream, chains, wanted, lost)
+            is_again = lost is not None and lost.is_again
+            batches = _read_chosen(importing, chosen, wanted, newer, is_again=is_again)
             needs_merge = len({each.catalog.name for each in chosen}) > 1
         if needs_merge:
             await _import_merged(importing, batches, wanted)
@@ -150,9 +162,9 @@ async def _read_file(path: str, wanted: Wanted) -> _Input:
     return _Input(batches(), needs_merge=has_partitions)
 
 
-def _select(url: str, stream: str, wanted: Wanted) -> tuple[list[Catalog], list[Selection]]:
-    """Select a stream's files, and check that none is missing."""
-    from ...history.selection import select_files
+def _read_chains(url: str, stream: str, wanted: Wanted) -> _Chains:
+    """Read the commits of a stream's partitions."""
+    from ...history.selection import read_chains
 
     if named := _STREAM_FOLDER.fullmatch(with_slashes(url)):
         url, stream = named[1] or ".", named[2]
@@ -165,19 +177,121 @@ def _select(url: str, stream: str, wanted: Wanted) -> tuple[list[Catalog], list[
         )
     if wanted.start and len(catalogs) > 1:
         raise HistoryError(f"{stream} has several partitions: give --from a time, or name one file")
+    return read_chains(catalogs, wanted, _warn)
+
+
+def _select(chains: _Chains, wanted: Wanted) -> list[Selection]:
+    """Select a stream's files, and check that none is missing."""
+    from ...history.selection import select_files
+
     try:
-        chosen = select_files(catalogs, wanted, _warn)
+        chosen = select_files(chains, wanted, _warn)
     except MissingFile as error:
         raise HistoryError(f"{error}: use --from, or --skip-gaps for the rest") from error
     if wanted.generations and not chosen:
         numbers = " or ".join(map(str, wanted.generations))
-        raise HistoryError(f"{stream} has no files of generation {numbers} in that range")
-    return catalogs, chosen
+        raise HistoryError(
+            f"{_source_of(chains)} has no files of generation {numbers} in that range"
+        )
+    return chosen
 
 
-def _select_all_lost(
-    catalogs: Sequence[Catalog], wanted: Wanted
-) -> tuple[list[Selection], list[Selection]]:
+def _source_of(chains: _Chains) -> str:
+    return next(iter(chains)).stream
+
+
+def _by_partition(chains: _Chains) -> dict[int, Sequence[Commit]]:
+    return {catalog.partition: commits for catalog, commits in chains.items()}
+
+
+async def _require_compared(
+    client: AsyncClient, stream: str, chains: _Chains, wanted: Wanted
+) -> None:
+    """Raise HistoryError if a partition may have lost more than history shows."""
+    from ...history.lost_partitions import find_omission, heads_to_check
+
+    source = _source_of(chains)
+    is_target = source == topic_name(stream)
+    heads = heads_to_check(_by_partition(chains), wanted.generations, is_target=is_target)
+    if not heads:
+        return
+    await require_latest_state(client)
+    partitions = []
+    with suppress(UnknownStream):
+        partitions = await describe_partitions(client, source)
+    if omission := await find_omission(client, source, partitions, heads):
+        if not wanted.skips_missing:
+            raise HistoryError(f"{omission}. --skip-gaps imports only the known losses")
+        _warn(omission)
+
+
+async def _keep_newer(
+    stack: ExitStack,
+    importing: ImportRun,
+    client: AsyncClient,
+    stream: str,
+    chains: _Chains,
+    wanted: Wanted,
+    options: LostOptions,
+) -> NewerKeys | None:
+    """Protect the keys that were written since the restore, and those that will be.
+
+    Return None unless `stream` is the compacted one that lost the records.
+    """
+    from .lost_target import LostTarget, OtherWriters
+    from .newer_keys import NewerKeys
+
+    partitions = []
+    if options.keeps_newer and _source_of(chains) == topic_name(stream):
+        await require_latest_state(client)
+        partitions = await describe_partitions(client, topic_name(stream))
+    if not (partitions and is_compacted(partitions[0])):
+        if options.ends:
+            raise click.UsageError(
+                "--restored-end applies only to the compacted stream that lost the records, and"
+                " not with --ignore-order"
+            )
+        return None
+    ends = _ends_by_number(options.ends, partitions)
+    newer = stack.enter_context(closing(NewerKeys(partitions, _by_partition(chains), ends)))
+    lost, ever_lost = await asyncio.to_thread(_select_all_lost, chains, wanted)
+    await newer.load(client, next(iter(chains)).location, lost, ever_lost)
+    others = stack.enter_context(closing(OtherWriters(client, partitions)))
+    importing.create_target = partial(LostTarget, client, others)
+
+    @stack.callback
+    def count_outdated() -> None:
+        importing.outdated_count += others.outdated_count
+
+    return newer
+
+
+def _ends_by_number(
+    given: Sequence[tuple[str | None, int]], partitions: Sequence[StreamInfo]
+) -> dict[int, int]:
+    """Return the offsets of --restored-end by partition. Raises click.UsageError."""
+    names = [first_partition(each.name) for each in partitions]
+    ends: dict[int, int] = {}
+    for name, offset in given:
+        if name is None and offset and len(names) > 1:
+            raise click.UsageError(
+                f"--restored-end: an offset belongs to one partition, as in {names[0]}={offset}"
+            )
+        if name is not None and name not in names:
+            raise click.UsageError(
+                f"--restored-end: expected a partition such as {names[-1]}, got {name}"
+            )
+        for number in range(len(names)) if name is None else [names.index(name)]:
+            if offset > (end := partitions[number].high_watermark):
+                raise click.UsageError(
+                    f"--restored-end: expected at most {end}, where {names[number]} ends, got"
+                    f" {offset}"
+                )
+            ends[number] = offset
+    return ends
+
+
+def _select_all_lost(chains: _Chains, wanted: Wanted) -> tuple[list[Selection], list[Selection]]:
     """Select the lost records of the chosen generations, and those of all.
 
     Both have all times, since an earlier import may have had another range.
@@ -185,27 +299,35 @@ def _select_all_lost(
     from ...history.selection import select_files
 
     chosen = replace(wanted, times=ALL_TIMES, start=0, skips_missing=True)
-    newest = max(head.generation for each in catalogs if (head := each.head()))
+    newest = max(commits[-1].generation for commits in chains.values() if commits)
     every = replace(chosen, generations=range(1, newest + 1))
     return (
-        select_files(catalogs, chosen, lambda _: None),
-        select_files(catalogs, every, lambda _: None),
+        select_files(chains, chosen, lambda _: None),
+        select_files(chains, every, lambda _: None),
     )
 
 
 async def _read_chosen(
-    importing: ImportRun, chosen: Sequence[Selection], wanted: Wanted, newer: NewerKeys | None
+    importing: ImportRun,
+    chosen: Sequence[Selection],
+    wanted: Wanted,
+    newer: NewerKeys | None,
+    *,
+    is_again: bool,
 ) -> AsyncIterator[_Batch]:
     """Yield the records, and count those that `newer` rules out instead."""
     from .newer_keys import read_selections
 
+    appended = ("missing", "removed") if is_again else ("missing",)
     async for selection, records in read_selections(chosen):
         if newer is not None:
             records = [*filter(wanted.includes, records)]
             states = [newer.judge(selection, each) for each in records]
-            importing.present_count += states.count("present")
+            trimmed = 0 if is_again else states.count("removed")
+            importing.present_count += states.count("present") + trimmed
+            importing.trimmed_count += trimmed
             importing.outdated_count += states.count("outdated")
-            records = [r for r, state in zip(records, states, strict=True) if state == "missing"]
+            records = [r for r, state in zip(records, states, strict=True) if state in appended]
         yield selection.catalog.name, records
 
 

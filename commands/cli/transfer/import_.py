@@ -8,6 +8,7 @@ headers if `headers` cannot represent them all.
 
 from __future__ import annotations
 
+import re
 from contextlib import ExitStack, aclosing, suppress
 from itertools import count
 
@@ -18,6 +19,7 @@ from cute_logger.common.moments import ALL_TIMES
 from cute_logger.common.partitioners import Partitioner
 from cute_logger.common.units import count_text
 
+from ...admin.state_streams import is_compacted
 from ...formats import LINE_BYTES_MAX
 from ...formats.csv_layout import LayoutOptions
 from ...formats.detection import PLAIN_TEXT, InputFormat, detect_format
@@ -33,7 +35,7 @@ from ..shared.connect import (
 from ..shared.key_options import partitioner_option
 from ..shared.option_types import LocalPath, PositionType
 from ..shared.output import print_json, progress
-from .from_history import import_history, is_history_location
+from .from_history import LostOptions, import_history, is_history_location
 from .importing import ImportRun, InvalidKcatMessage, InvalidRecord, require_empty
 from .lines import open_input, read_lines, suggested_command
 from .rows import check_format_options, format_options, open_rows
@@ -51,6 +53,17 @@ def _parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None
     if position is not None and position.timestamp is None:
         raise click.BadParameter(f"expected a time such as 2026-01-31, got {value}")
     return None if position is None else position.timestamp
+
+
+def _parse_ends(
+    ctx: click.Context, param: click.Parameter, values: tuple[str, ...]
+) -> list[tuple[str | None, int]]:
+    ends = []
+    for value in values:
+        if not (found := re.fullmatch(r"(?:(.+)=)?([0-9]{1,19})", value)):
+            raise click.BadParameter(f"expected an offset such as 40 or orders@2=40, got {value}")
+        ends.append((found[1], int(found[2])))
+    return ends
 
 
 def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str:
@@ -92,8 +105,8 @@ def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str
     "is_again",
     "--again",
     is_flag=True,
-    help="Append all records again if the beginning of an earlier import has been removed. In a"
-    " compacted stream, also set the keys that have changed since.",
+    help="Append all records again if the beginning of an earlier import has been removed. Also"
+    " set the keys that have changed since.",
 )
 @click.option(
     "--ignore-order",
@@ -118,7 +131,20 @@ def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str
     help="History: only the records that the last restore lost; with --generation, all that"
     " restores lost of it. In a compacted stream, leaves out the keys that were written since.",
 )
-@click.option("--skip-gaps", is_flag=True, help="History: continue if files are missing.")
+@click.option(
+    "restored_ends",
+    "--restored-end",
+    metavar="[PARTITION=]OFFSET",
+    multiple=True,
+    callback=_parse_ends,
+    help="With --lost: the first offset that was not restored, if the import asks for it. Can be"
+    " repeated.",
+)
+@click.option(
+    "--skip-gaps",
+    is_flag=True,
+    help="History: continue if files, records, tombstones or partitions are missing.",
+)
 @server_option
 @json_option
 @async_command
@@ -138,6 +164,7 @@ async def import_(
     until: int | None,
     generations: tuple[int, ...],
     is_lost_only: bool,
+    restored_ends: list[tuple[str | None, int]],
     skip_gaps: bool,
     server: str | None,
     as_json: bool,
@@ -151,8 +178,8 @@ async def import_(
     To resume an interrupted import, run the same command again: records already imported are
     skipped, as long as the stream retains their idempotency keys (dedupe.window.ms, one day by
     default). If a trim or retention has removed some of them since, the exit code is 1; an empty
-    stream gets them again, except with --lost. The exit code is also 1 if a compacted stream has
-    changed the key of a skipped record.
+    stream gets them again, except with --lost. The exit code is also 1 if the key of a skipped
+    record has changed since, in a compacted stream or if the whole input was skipped.
 
     A line that names a partition goes to the partition of STREAM with the same number, and any
     other to the first; on a compacted topic, that is refused if the line has a key. With --by-key,
@@ -180,6 +207,9 @@ async def import_(
         raise click.UsageError(
             "--from, --to, --generation, --lost and --skip-gaps apply to history only"
         )
+    if restored_ends and not is_lost_only:
+        raise click.UsageError("--restored-end needs --lost")
+    lost = LostOptions(not ignore_order, is_again, restored_ends) if is_lost_only else None
     if not times:
         raise click.UsageError("--to must be later than --from")
     async with connected_client(server) as client:
@@ -224,12 +254,13 @@ async def import_(
                         generations,
                         client=client,
                         skip_gaps=skip_gaps,
-                        is_lost_only=is_lost_only,
-                        checks_order=not ignore_order,
+                        lost=lost,
                     )
                 else:
                     await _import_lines(importing, source, file, is_rows)
-                await importing.check_skipped_keys()
+                # Events that follow the recovered ones are newer, and no reason to repeat those.
+                if not is_lost_only or is_compacted(await client.stream(stream)):
+                    await importing.check_skipped_keys()
     _print_totals(importing, stream, as_json=as_json)
 
 

@@ -1,6 +1,8 @@
 """The keys whose last record an import has skipped, because an earlier import appended it.
 
-A compacted stream is a table. If it has changed such a key since, the import has not set that key.
+If the stream has changed such a key since, the import has not set that key. In a stream that is not
+compacted, this counts only if the whole input was skipped: an import of events that resumes beside
+other writers of its keys has done its job.
 """
 
 from __future__ import annotations
@@ -35,9 +37,20 @@ class SkippedKeys:
         self._database: sqlite3.Connection | None = None
         self._starts: dict[str, int] = {}
         """The lowest offset of a skipped record, by the stored name of its partition."""
+        self._is_table = False
+        self._has_appended = False
 
-    def add(self, partition: str, records: Sequence[Record], first_offset: int) -> None:
+    @property
+    def _is_relevant(self) -> bool:
+        return self._is_table or not self._has_appended
+
+    def add(
+        self, partition: str, records: Sequence[Record], first_offset: int, *, is_table: bool
+    ) -> None:
         """Remember records that an earlier import has appended from `first_offset` on."""
+        self._is_table = is_table
+        if not self._is_relevant or all(each.key is None for each in records):
+            return
         if self._database is None:
             import sqlite3  # every command would pay for it
 
@@ -63,13 +76,14 @@ class SkippedKeys:
 
     def discard(self, records: Sequence[Record]) -> None:
         """Forget the keys of records that this import has appended."""
-        if self._database is not None:
+        self._has_appended = True
+        if self._database is not None and self._is_relevant:
             keys = ((each.key,) for each in records)
             self._database.executemany("DELETE FROM skipped WHERE key = ?", keys)
 
     async def count_changed(self) -> int:
         """Return the number of keys whose newest record differs from the input's last one."""
-        if self._database is None:
+        if self._database is None or not self._is_relevant:
             return 0
         for partition, start in self._starts.items():
             pages = pages_skipping_gaps(
@@ -88,8 +102,9 @@ class SkippedKeys:
 
     async def restore_changed(self) -> None:
         """Append the input's records for the keys that `count_changed` has counted."""
+        if self._database is None or not self._is_relevant:
+            return
         for partition in self._starts:
-            assert self._database is not None
             changed = self._database.execute(
                 "SELECT key, content, timestamp, offset FROM skipped"
                 " WHERE is_changed AND partition = ? ORDER BY rowid",

@@ -63,7 +63,7 @@ class Target:
         is_again: bool | None,
         skipped: SkippedKeys,
     ) -> None:
-        """`stream` is the partition's stored name. `skipped` is kept current if it is compacted."""
+        """`stream` is the partition's stored name. `skipped` is kept current."""
         self.count = 0
         self.repeated = 0
         self.removed = 0
@@ -303,8 +303,8 @@ class Target:
         return bool(self._suffix)
 
     def _count_duplicates(self, records: list[Record], offsets: range) -> None:
-        if records and self._is_compacted:
-            self._skipped.add(self._stream, records, offsets.start)
+        if records:
+            self._skipped.add(self._stream, records, offsets.start, is_table=self._is_compacted)
         self.repeated += len(offsets)
         self.removed += len(offsets) - len(self._retained_offsets(offsets))
 

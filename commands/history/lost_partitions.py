@@ -1,0 +1,76 @@
+"""The check that the copy has compared every partition since a restore.
+
+History shows a loss only where it has. A partition that the restored topic lacks looks unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import OffsetTrimmed
+from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.partitions import first_partition
+
+from .catalog import Commit
+from .selection import generation_changes, last_restore_time
+from .source import last_record
+
+COPY_ADVICE = "run `cute history copy` with --new-generation"
+
+
+def heads_to_check(
+    chains: Mapping[int, Sequence[Commit]], generations: Collection[int], *, is_target: bool
+) -> dict[int, Commit]:
+    """Return the newest commit of each partition that may have wanted records among its lost ones.
+
+    Unless the stream `is_target` of the import, history alone is trusted where it shows the loss.
+    """
+    changes = {number: generation_changes(chain) for number, chain in chains.items()}
+    restores = [pair for pairs in changes.values() for pair in pairs]
+    since = last_restore_time(restores)
+    # Partitions of a topic that was replaced before the last restore are no loss of that one.
+    replaced_at = max(
+        (new.copied_at for _, new in changes.get(0, ()) if not new.start and new.copied_at < since),
+        default=0,
+    )
+    heads = {}
+    for number, chain in chains.items():
+        if generations:
+            is_wanted = any(each.generation in generations for each in chain)
+        else:
+            is_wanted = any(each.copied_at >= replaced_at for each in chain)
+        is_compared = any(new.copied_at >= since for _, new in changes[number])
+        if is_wanted and (is_target or (len(chains) > 1 and not is_compared)):
+            heads[number] = chain[-1]
+    return heads
+
+
+async def find_omission(
+    client: AsyncClient, stream: str, partitions: Sequence[StreamInfo], heads: Mapping[int, Commit]
+) -> str | None:
+    """Return why history may not show all lost records, and what to do; None if it does."""
+    if (needed := max(heads, default=-1) + 1) > len(partitions):
+        verb, found = ("alter", len(partitions)) if partitions else ("create", "no such stream")
+        return (
+            f"history has records of {stream}@{needed - 1}, so expected {needed} partitions, got"
+            f" {found}. Run `cute stream {verb} {stream} --partitions {needed}`, and then"
+            f" {COPY_ADVICE}"
+        )
+    for number, head in heads.items():
+        if await _has_diverged(client, partitions[number], head):
+            name = first_partition(partitions[number].name) if len(partitions) > 1 else stream
+            return f"{name} has lost records since its last copy: {COPY_ADVICE}"
+    return None
+
+
+async def _has_diverged(client: AsyncClient, info: StreamInfo, head: Commit) -> bool:
+    if info.high_watermark < head.end:
+        return True
+    if head.last is not None:
+        offset = head.last.offset
+        with suppress(OffsetTrimmed):
+            page = await client.read_page(first_partition(info.name), offset, until=offset + 1)
+            return any(last_record(each).digest != head.last.digest for each in page.records)
+    return False
