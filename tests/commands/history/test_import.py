@@ -202,17 +202,38 @@ async def test_import_from_an_offset_needs_no_earlier_files(site: Site) -> None:
     assert await values(site) == "b"
 
 
-async def test_import_reports_gaps_from_its_first_offset_on(site: Site) -> None:
+async def test_import_fails_for_a_gap_in_its_range_except_at_offset_0(site: Site) -> None:
     """The second gap is in a commit without files."""
-    await site.log.create_stream("replay")
+    for name in ("replay", "early", "late"):
+        await site.log.create_stream(name)
     await site.append(*"ab")
     await site.log.trim("logs", 1)
     await site.copy()
-    await site.append("c")
+    folder = site.path / "stream=logs"
+    assert "lacks offsets 0 to 0" in (await site.cute("import", "early", folder)).stderr
+    await site.append("c", at=OLD_MS + DAY_MS)
     await site.log.trim("logs", 3)
     await site.copy(code=1)
-    words = ("import", "replay", site.path / "stream=logs")
-    told = (await site.cute(*words)).stderr
-    assert "lacks offsets 0 to 0" in told
-    assert "lacks offsets 2 to 2" in told
-    assert "lacks offsets 0 to 0" not in (await site.cute(*words, "--from", "1")).stderr
+    await site.append("d", at=OLD_MS + 2 * DAY_MS)
+    await site.copy()
+    for options in ([], ["--from", 2], ["--from", OLD_MS + 1, "--to", OLD_MS + DAY_MS + 1]):
+        told = (await site.cute("import", "replay", folder, *options, code=1)).stderr
+        assert "lacks offsets 2 to 2. --skip-gaps" in told
+    assert await values(site) == ""
+    told = (await site.cute("import", "replay", folder, "--from", 1, "--skip-gaps")).stderr
+    assert ("offsets 0 to 0" in told, "offsets 2 to 2" in told) == (False, True)
+    await site.cute("import", "early", folder, "--to", OLD_MS)
+    assert not (await site.cute("import", "late", folder, "--from", 3)).stderr
+    assert [await values(site, name) for name in ("replay", "early", "late")] == ["bd", "b", "d"]
+
+
+async def test_import_fails_for_a_gap_before_files_that_are_not_wanted(site: Site) -> None:
+    await site.append("a")
+    await site.copy()
+    await site.append("b", at=OLD_MS + 1)
+    await site.append("c", at=OLD_MS + DAY_MS)
+    await site.log.trim("logs", 2)
+    await site.copy(code=1)
+    words = "import", "replay", site.path / "stream=logs", "--create"
+    assert "offsets 1 to 1" in (await site.cute(*words, "--to", OLD_MS + 2, code=1)).stderr
+    await site.cute(*words, "--from", OLD_MS + DAY_MS + 1)

@@ -315,6 +315,21 @@ async def test_lost_records_are_recovered_once(site: Site, tmp_path: Path) -> No
         assert database.sql("SELECT value FROM surviving ORDER BY 1").fetchall() == [("a",), ("x",)]
 
 
+async def test_repeated_import_of_lost_events_accepts_later_events_of_their_keys(
+    site: Site, tmp_path: Path
+) -> None:
+    await site.append("a")
+    await site.cute("backup", "create", tmp_path / "backups")
+    await site.append("x")
+    await site.copy()
+    async with restored(site, tmp_path) as new:
+        await new.copy("--new-generation")
+        for value in "bc":
+            await new.cute("import", "logs", site.path, "--lost")
+            await new.append(value)
+        assert await values(new, "logs") == "axbc"
+
+
 async def test_restore_that_brings_back_lost_records_replays_them_once(
     site: Site, tmp_path: Path
 ) -> None:

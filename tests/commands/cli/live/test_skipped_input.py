@@ -177,10 +177,23 @@ async def test_repeated_import_succeeds_if_its_keys_have_its_values(node, run):
     assert await current(node) == {"a": "3", "b": "2", "other": "1"}
 
 
-async def test_repeated_import_succeeds_if_the_stream_is_not_compacted(node, run):
-    for letters in "aba":
+async def test_wholly_skipped_import_fails_if_a_key_has_changed_without_compaction(node, run):
+    for letters in "aab":
         assert (await run("import", "s", stdin=lines(letters))).code == 0
-    assert await values(node) == [*"ab"]
+    done = await run("import", "s", stdin=lines("a"))
+    assert (done.code, "1 of the input's keys" in done.stderr) == (1, True)
+    for options in (["--again"], ["--again"], []):
+        assert (await run("import", "s", *options, stdin=lines("a"))).code == 0
+    assert await values(node) == [*"aba"]
+
+
+@pytest.mark.parametrize("options", [[], ["--again"]])
+async def test_import_of_events_resumes_beside_other_writers_of_its_keys(node, run, options):
+    await run("import", "s", stdin=lines("a"))
+    await run("import", "s", stdin=lines("b"))
+    rest = b'{"key": "other", "value": "c"}\n'
+    assert (await run("import", "s", *options, stdin=lines("a") + rest)).code == 0
+    assert await values(node) == [*"abc"]
 
 
 @pytest.mark.parametrize(
