@@ -81,7 +81,7 @@ class RestoreEnds:
         """`chains` has each partition's commits, and `given` the ends that the user knows."""
         self._partitions, self._chains, self._given = partitions, chains, given
         self._recoveries: list[_Recovery] | None = []
-        """Those that led to this cluster, oldest first; None if the token cannot read them."""
+        """The recoveries that led to this cluster, oldest first; None if they cannot be read."""
         self._firsts: dict[int, _FirstEntry] = {}
         self._deleted: dict[int, set[int]] = {}
         """For each partition, the numbers of the deleted streams with its name."""
