@@ -46,6 +46,7 @@ async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> No
             for name, partitions in streams.items():
                 await client.create_stream(f"new-{name}", partitions=partitions)
                 options = ["--generation=1", "--generation=2"] if name == "recreated" else []
+                options += ["--skip-gaps"] if name == "gapped" else []
                 folder = location / f"stream={name}"
                 await run_cute(prefix, "import", f"new-{name}", folder, server, *options)
             assert {name: await records_of(client, f"new-{name}") for name in expected} == expected

@@ -76,6 +76,17 @@ async def test_timestamps_do_not_decide_what_was_restored(site: Site, what: str)
         await check_only_newer_write_stays(site)
 
 
+async def test_copied_record_of_one_partition_shows_the_end_of_all(site: Site) -> None:
+    await recreate_as_topic(site)
+    await put(site, "keep=x", partition=1)
+    await lose_backdated_values(site, first="")
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    await put(site, "b=new")
+    await import_lost(site)
+    assert await stored(site) == "a=old b=old b=new c=lost a=lost"
+
+
 async def test_forced_recovery_has_an_end(tmp_path: Path) -> None:
     config = node_config(tmp_path, compaction_period=30)
     async with running(config, tmp_path) as site:
