@@ -95,3 +95,31 @@ async def test_replay_fails_where_a_tombstone_may_be_missing_unless_it_skips_gap
         assert "--skip-gaps" in (await site.cute(*words, code=1)).stderr
         lines = (await site.cute(*words, "--skip-gaps")).stdout.splitlines()
         assert {json.loads(line)["value"] for line in lines} == {*"abcd"}
+
+
+async def test_import_fails_if_history_has_missed_a_tombstone(
+    start_node: Callable, tmp_path: Path
+) -> None:
+    url = (await start_node(compaction_period=30)).config.http_url
+    async with AsyncClient(url) as log:
+        site = Site(log, url, tmp_path / "history")
+        eager = {"max.compaction.lag.ms": 30, "delete.retention.ms": 1}
+        await log.create_stream("logs", {"cleanup.policy": "compact", **eager})
+        await site.append("erased")
+        await log.produce("logs", "v", key="kept")
+        await site.copy("--group=gone")
+        await site.cute("group", "rm", "gone")
+        await log.produce("logs", None, key="k")
+
+        async def has_expired() -> bool:
+            await log.produce("logs", "v", key="other")
+            return b"k" not in [record.key for record in await log.read("logs")]
+
+        await until(has_expired, "the tombstone's expiry")
+        await site.copy()
+        words = "import", "replay", site.path / "stream=logs", "--create"
+        assert "deleted keys may return" in (await site.cute(*words, code=1)).stderr
+        assert not await log.read("replay")
+        await site.cute(*words, "--to", OLD_MS)
+        assert "deleted keys may return" in (await site.cute(*words, "--skip-gaps")).stderr
+        assert (await log.get("replay", "k")).value == b"erased"
