@@ -328,7 +328,7 @@ async def _with_facts_for_replay(source: Source, head: Commit | None, commit: Co
         was_compacted, late_at = was_compacted or head.was_compacted, head.late_at
         if late_at is None and commit.has_holes:
             info = await source.cluster.stream(source.partition)  # as it is after the reads
-            if not has_tombstones(info, head.stream_id, commit.start):
+            if not has_tombstones(info, commit.stream_id, commit.start):
                 is_late = await asyncio.to_thread(source.catalog.is_late, head, info.config)
                 late_at = commit.start if is_late else None
     return replace(

@@ -41,7 +41,7 @@ async def test_replay_does_not_warn_of_a_tombstone_that_waits(
             await site.cute("backup", "create", tmp_path / "backups")
             await log.delete_stream("logs")
             await site.cute("backup", "restore-stream", tmp_path / "backups", "logs")
-        for _ in ["before the next copy"] + ["after it"] * (not is_restored):
+        for _ in ("before the next copy", "after it"):
             async with AsyncHistoryClient(site.path, url, strict=True) as replay:
                 assert [each.value for each in await replay.read("logs")] == [b"old", None, b"v"]
             assert "may reappear" not in caplog.text
