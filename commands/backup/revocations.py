@@ -13,13 +13,10 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 
-from cute_logger.replication.engine.recovery.token_guard import (
-    has_protected_data,
-    is_protected_checkpoint,
-)
-from cute_logger.replication.state.commands import DeleteToken, SetTokenMode
+from cute_logger.replication.engine.recovery.token_guard import Protection
+from cute_logger.replication.state.commands import DeleteToken
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.tokens import Token, TokenMode
+from cute_logger.replication.state.tokens import Token
 from cute_logger.storage.errors import StorageError
 
 from .archive import Archive
@@ -33,7 +30,7 @@ from .catalog import (
 )
 from .fallback import locate_backup
 from .location import BackupLocation, BrokenDownload
-from .progress import Progress
+from .progress import NO_PROGRESS, Progress
 from .replaying import commands_in
 
 
@@ -43,7 +40,8 @@ class Revocations:
     def __init__(self, machine: StateMachine, progress: Progress) -> None:
         self.names: list[str] = []
         """The names of the tokens that were removed."""
-        self.requires_tokens = has_protected_data(machine)
+        self._protection = Protection.of(machine)
+        self.requires_tokens = self._protection.requires_tokens
         """True if the restored state or a later one is known to require tokens."""
         self._tokens = machine.tokens
         self._progress = progress
@@ -117,7 +115,8 @@ class Revocations:
         """
         if not self.requires_tokens:
             with checkpoint_errors(location, backup):
-                self.requires_tokens = is_protected_checkpoint(read_sections(location, backup))
+                self._protection = Protection.of_checkpoint(read_sections(location, backup))
+            self.requires_tokens = self._protection.requires_tokens
         if self._valid_tokens():
             with closing(load_known_state(location, backup)) as state:
                 find = state.machine.tokens.find
@@ -138,5 +137,15 @@ class Revocations:
             for command in (command for entry in entries for command in commands_in(entry)):
                 if isinstance(command, DeleteToken):
                     self._remove({command.name})
-                elif isinstance(command, SetTokenMode):
-                    self.requires_tokens |= command.mode is TokenMode.REQUIRED
+                self._protection.follow(command)
+                self.requires_tokens |= self._protection.requires_tokens
+
+
+def restore_requires_tokens(
+    machine: StateMachine, location: BackupLocation, backup: Backup, index: int
+) -> bool:
+    """Return whether a restore of the state at Raft index `index` would require tokens. Blocks."""
+    revocations = Revocations(machine, NO_PROGRESS)
+    if not revocations.requires_tokens:
+        revocations.apply(location, backup, index)
+    return revocations.requires_tokens

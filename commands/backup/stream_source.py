@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from tempfile import TemporaryFile
 from typing import IO, NamedTuple
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from cute_logger.replication import levels
 from cute_logger.replication.engine.recovery.offline_replay import update_files
 from cute_logger.replication.engine.recovery.startup import Recovered
-from cute_logger.replication.engine.recovery.token_guard import has_protected_data
+from cute_logger.replication.engine.recovery.token_guard import Protection
 from cute_logger.replication.model.partitions import partitions_of
 from cute_logger.replication.state.added_partitions import Addition
 from cute_logger.replication.state.commands import DeleteStream, TrimStream
@@ -38,6 +38,7 @@ from .fallback import suggest_alternative
 from .progress import Progress
 from .replaying import ArchiveReplay
 from .restoring import restore_to_temporary
+from .revocations import restore_requires_tokens
 from .states import BackupState
 
 _READ_BYTES = 1 << 20
@@ -97,8 +98,8 @@ class SavedStream(NamedTuple):
     timestamp: int
     addition: Addition | None
     """The last addition of partitions, if there was one."""
-    is_protected: bool
-    """True if that state required tokens."""
+    requires_tokens: Callable[[], bool]
+    """Returns whether that state or a later one of its cluster required tokens. Blocks."""
 
     @property
     def stream(self) -> Stream:
@@ -113,13 +114,26 @@ def _saved_stream(
     below: Mapping[str, int],
     label: str,
     timestamp: int,
+    is_protected_later: Callable[[], bool],
 ) -> SavedStream:
     partitions = [
         _saved_partition(machine, machine.streams[each], batches, below.get(each))
         for each in partitions_of(machine.streams, name)
     ]
     addition = machine.additions.get(name)
-    return SavedStream(partitions, label, timestamp, addition, has_protected_data(machine))
+    is_protected = Protection.of(machine).requires_tokens
+    return SavedStream(
+        partitions, label, timestamp, addition, lambda: is_protected or is_protected_later()
+    )
+
+
+def _later_protection(
+    machine: StateMachine, archive: Archive, backup: Backup
+) -> Callable[[], bool]:
+    """Return the check of all that follows `machine`. It reads the location once, on demand."""
+    return cache(
+        lambda: restore_requires_tokens(machine, archive.location, backup, machine.applied_index)
+    )
 
 
 def _saved_partition(
@@ -186,8 +200,9 @@ def from_backup(
                 kept = (b for b in batches_in(data) if b.next_offset > stream.log_start_offset)
                 yield from with_links_resolved(archive.location, backup, kept)
 
+    later = _later_protection(state.machine, archive, backup)
     yield [
-        _saved_stream(state.machine, name, batches, below, backup.label, file.timestamp)
+        _saved_stream(state.machine, name, batches, below, backup.label, file.timestamp, later)
         for name in names
     ]
 
@@ -255,12 +270,15 @@ def from_moments(
     size, found = max(each.cluster_bytes for each in moments), list[SavedStream]()
     with restore_to_temporary(replay, size, progress) as recovered, TemporaryFile() as file:
         machine, spool = recovered.machine, _Spool(file, recovered, progress)
+        later = _later_protection(machine, archive, replay.backup)
 
         def add(moment: LastState, batches: Callable[[Stream], Iterable[Batch]]) -> None:
             label = replace(
                 replay.backup, index=moment.raft_index, timestamp=moment.timestamp
             ).label
-            found.append(_saved_stream(machine, moment.name, batches, {}, label, moment.timestamp))
+            found.append(
+                _saved_stream(machine, moment.name, batches, {}, label, moment.timestamp, later)
+            )
 
         def before_removal(stream: Stream, command: TrimStream | DeleteStream) -> None:
             names = partitions_of(machine.streams, stream.name)
@@ -321,8 +339,9 @@ def from_trims(
         machine.before_removal = before_removal
         replay.apply(recovered)
         label = replace(replay.backup, index=trims.last_index, timestamp=trims.timestamp).label
+        later = _later_protection(machine, archive, replay.backup)
         saved = _saved_stream(
-            machine, existing.name, batches, existing.starts, label, trims.timestamp
+            machine, existing.name, batches, existing.starts, label, trims.timestamp, later
         )
         partitions = []
         for each in saved.partitions:
