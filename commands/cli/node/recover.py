@@ -6,6 +6,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Container, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,12 +20,15 @@ from ....common.units import approx_duration, approx_size, count_text
 from ....replication.engine.recovery.fenced_folder import overrule, read_fence, rejoin
 from ....replication.engine.recovery.forced_recovery import EVENTS, Recovery, force
 from ....replication.model.partitions import FIRST_SUFFIX, partition_name
+from ....replication.streams.inspection.comparison import Comparison, Divergence, compare
 from ....replication.streams.inspection.survey import StreamExtent, Survey, survey
 from ....storage.errors import FolderLocked, StorageError
 from ....storage.inspection.stopped_folder import StoppedFolder
 from ..shared.connect import json_option, server_option
 from ..shared.option_types import LocalPath
 from ..shared.output import print_json, print_result, print_table
+
+_STREAMS_NAMED_MAX = 10
 
 cluster_option = click.option(
     "--cluster",
@@ -49,14 +53,22 @@ def inspect(paths: tuple[str, ...], as_json: bool) -> None:
     """Compare the data of stopped nodes and show which is furthest ahead.
 
     Reads each log to its end and changes nothing. A recovery from a folder loses the appends after
-    its newest record.
+    its newest record. Exit status 1 if the folders have diverged: the furthest lacks committed
+    entries of another, as after a rollback of disks. No folder is ahead then.
     """
-    found = [_survey(path) for path in paths]
-    ahead = _most_advanced(found)
+    found = _compare(paths)
     if as_json:
-        print_json({"folders": [asdict(each) for each in found], "ahead": ahead})
+        print_json(asdict(found))
     else:
-        _print_surveys(found, ahead)
+        _print_surveys(found.folders, found.ahead)
+    if found.diverged:
+        lines = "".join(f"  {_divergence_text(each)}\n" for each in found.diverged)
+        raise click.ClickException(
+            f"the folders have diverged, so a recovery can lose acknowledged records:\n{lines}"
+            "Keep all folders, and first save the records of both sides with"
+            " `cute log export DIR --stream NAME`;"
+            " see docs/runbooks/majority-gone.md#if-the-folders-have-diverged"
+        )
 
 
 @recover.command(
@@ -221,19 +233,30 @@ def _survey(path: str) -> Survey:
         raise click.ClickException(_error_text(path, error)) from error
 
 
+def _compare(paths: Sequence[str]) -> Comparison:
+    with ExitStack() as opened:
+        folders = []
+        try:
+            for path in paths:
+                folders.append(opened.enter_context(StoppedFolder.open(path)))
+            return compare(folders)
+        except (StorageError, OSError) as error:
+            raise click.ClickException(_error_text(path, error)) from error
+
+
 def _error_text(path: str, error: Exception) -> str:
     return (
         f"{path} is in use: stop the node first" if isinstance(error, FolderLocked) else str(error)
     )
 
 
-def _most_advanced(found: Sequence[Survey]) -> list[str]:
-    """Return the paths of the data folders that have the most advanced log of their cluster."""
-    identified = [each for each in found if each.cluster_id is not None]
-    reach: dict[str | None, tuple[int, int]] = {}
-    for each in identified:
-        reach[each.cluster_id] = max(each.reach, reach.get(each.cluster_id, each.reach))
-    return [each.path for each in identified if each.reach == reach[each.cluster_id]]
+def _divergence_text(found: Divergence) -> str:
+    text = f"{found.path} has committed entries that {found.lacking} lacks"
+    if not found.streams:
+        return text
+    more = len(found.streams) - _STREAMS_NAMED_MAX
+    text += f", with records of {', '.join(found.streams[:_STREAMS_NAMED_MAX])}"
+    return text + (f" and {more} more, which --json lists" if more > 0 else "")
 
 
 def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:

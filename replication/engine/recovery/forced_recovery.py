@@ -23,7 +23,7 @@ import msgspec
 from ....common.units import approx_size
 from ....storage.batches.record import Record, encode_records
 from ....storage.errors import StorageError
-from ....storage.filesystem import OS_FILES, FileSystem
+from ....storage.filesystem import OS_FILES, FileSystem, replace_atomically
 from ....storage.folder import checkpoint
 from ....storage.folder.data_folder import NODE_NAME
 from ....storage.folder.node_mark import Succession
@@ -128,21 +128,28 @@ def force(
             if check is not None:
                 check(found)
             _check_space(stopped, found)
+        elif found.cluster_id is not None:
+            # Opening the folder for a node would remove files that an undo still needs.
+            raise _other_cluster(path, found.cluster_id, confirmed)
     config = ReplicaConfig(id=node, data=path, raft_address=cluster[node], peers={})
     with closing(open_folder(config, files)) as recovered:
         old_id = recovered.members.cluster_id
         if recovered.folder.is_repairing:
             raise NotConfirmed(f"{path} is incomplete: its damaged data was set aside")
         if old_id != confirmed:
-            has = "no readable cluster id" if old_id is None else f"data of cluster {old_id}"
-            raise NotConfirmed(f"{path} has {has}, expected {confirmed}")
+            raise _other_cluster(path, old_id, confirmed)
         kept_in = f"replaced-{old_id}"
-        _back_up_files(files, recovered.folder.path, kept_in)
+        _back_up_files(files, recovered, kept_in)
         committed = recovered.machine.applied_index
         apply_all(recovered)
         return rebootstrap(
             recovered, cluster, kept_in, fences=not is_rehearsal, committed=committed, files=files
         )
+
+
+def _other_cluster(path: str, cluster_id: str | None, confirmed: str) -> NotConfirmed:
+    has = "no readable cluster id" if cluster_id is None else f"data of cluster {cluster_id}"
+    return NotConfirmed(f"{path} has {has}, expected {confirmed}")
 
 
 def rebootstrap(
@@ -314,28 +321,31 @@ def _check_space(folder: StoppedFolder, found: Survey) -> None:
         )
 
 
-def _back_up_files(files: FileSystem, path: str, name: str) -> None:
-    """Back up the checkpoint, log and node file, so that the recovery can be undone."""
+def _back_up_files(files: FileSystem, recovered: Recovered, name: str) -> None:
+    """Back up the checkpoint, log and node file, so that copying them back undoes the recovery.
+
+    Each file appears only when it is complete, so copying back an interrupted backup is harmless.
+    """
+    path = recovered.folder.path
     target = f"{path}/{name}"
     if files.exists(target):
         files.remove_folder(target)  # left by an interrupted attempt
     files.make_folder(f"{target}/wal")
-    names = [NODE_NAME, *(f"wal/{each}" for each in files.listdir(f"{path}/wal"))]
-    if files.exists(checkpoint.path_in(path)):
-        names.append("checkpoint")
     try:
-        for each in names:
+        for each in NODE_NAME, *(f"wal/{each}" for each in files.listdir(f"{path}/wal")):
             _copy(files, f"{path}/{each}", f"{target}/{each}")
+        if files.exists(checkpoint.path_in(path)):
+            _copy(files, checkpoint.path_in(path), checkpoint.path_in(target))
+        else:  # an undo must replace the new cluster's checkpoint, so save the empty state
+            checkpoint.save(files, target, Snapshot(recovered.machine).sections({}))
     except OSError:
         with suppress(OSError):
             files.remove_folder(target)  # a partial copy would keep the disk full
         raise
-    for folder in (f"{target}/wal", target, path):
-        files.sync_folder(folder)
+    files.sync_folder(path)
 
 
 def _copy(files: FileSystem, source: str, target: str) -> None:
-    with closing(files.open(source)) as old, closing(files.open(target, create=True)) as new:
+    with closing(files.open(source)) as old, replace_atomically(files, target) as new:
         for position in range(0, old.size(), _COPY_BYTES):
             new.write_at(position, [old.read_at(position, _COPY_BYTES)])
-        new.sync()

@@ -11,7 +11,6 @@ from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.batches.segment_reference import is_reference, resolve_batches, source_of
 from cute_logger.storage.commit_order import PlacedRecord, in_commit_order, placed_records
 from cute_logger.storage.errors import Damaged, StorageError
-from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.node_mark import Succession
 from cute_logger.storage.inspection.findings import Finding
 from cute_logger.storage.inspection.log_scan import FilePart, LogScan
@@ -20,13 +19,10 @@ from cute_logger.storage.log.state import LogState
 from cute_logger.storage.segments.names import store_path
 
 from ...model.partitions import FIRST_SUFFIX, partitions_of
-from ...state import sections
-from ...state.batch_cache import BatchCache
-from ...state.machine import StateMachine
 from ...state.stream import Stream
 from ..disk.given_up import given_up_in
 from .dump import UnknownName
-from .survey import log_after_checkpoint, replay
+from .survey import checkpointed_state, log_after_checkpoint, replay
 
 
 class ExportedRecord(NamedTuple):
@@ -40,18 +36,20 @@ class ExportedRecord(NamedTuple):
 class Export:
     """Reads a stopped node's streams up to the end of its Raft log, committed or not."""
 
-    def __init__(self, folder: StoppedFolder) -> None:
-        """Replay the log after the checkpoint in memory. Blocks; raises StorageError."""
+    def __init__(self, folder: StoppedFolder, until: int | None = None) -> None:
+        """Replay the log after the checkpoint in memory, up to the Raft index `until` if given.
+
+        Blocks; raises StorageError.
+        """
         self._folder = folder
-        machine = self._machine = StateMachine(BatchCache(0), 0)
-        self._logs: dict[int, LogState] = {}
-        path = checkpoint.path_in(folder.path)
-        if folder.files.exists(path):
-            self._logs = sections.restore(checkpoint.read(folder.files, path), machine)
+        machine, self._logs = checkpointed_state(folder)
+        self.machine = machine
         self._given_up = given_up_in(folder, machine.cluster_id)
         self._damages: list[str] = []
         self._newest: dict[int, list[Batch]] = {}
         for entry in log_after_checkpoint(folder, machine.applied_index, self._damages):
+            if until is not None and entry.index > until:
+                break
             replay(machine, entry)
             for stream_id, unwritten in machine.backlog.take_unwritten().items():
                 batches = (batch for run in unwritten.runs for batch in run)
@@ -66,7 +64,7 @@ class Export:
         many offsets at the end of each partition. Blocks. Raises UnknownName and StorageError. A
         partition ends at its first record that cannot be read, and Damaged is raised at the end.
         """
-        streams = self._machine.streams
+        streams = self.machine.streams
         stored = name.removesuffix(FIRST_SUFFIX)
         if stored not in streams:
             raise UnknownName(f"unknown stream {name}; known streams: {', '.join(sorted(streams))}")
@@ -89,6 +87,13 @@ class Export:
             raise errors[0]
         if self._damages:
             raise Damaged(self._folder.wal_folder, 0, self._damages[0])
+
+    def record_at(self, stream: Stream, offset: int) -> StoredRecord | None:
+        """Return a partition's record; None if it was removed. Blocks; raises StorageError."""
+        last = {stream.name: stream.next_offset - offset}
+        for _, record in self._partition_records(stream, None, last):
+            return record if record.offset == offset else None
+        return None
 
     def _partition_records(
         self, stream: Stream, fence: Succession | None, last: Mapping[str, int] | None

@@ -6,13 +6,15 @@ a majority. Nothing on the disk is changed.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.inspection.findings import Finding
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from cute_logger.storage.inspection.wal_scan import WalScan
-from cute_logger.storage.wal.frame import FrameKind
+from cute_logger.storage.log.state import LogState
+from cute_logger.storage.wal.frame import FrameKind, WalFrame
 from cute_logger.storage.wal.wal import Entry
 
 from ...config import Address
@@ -81,15 +83,20 @@ def survey(folder: StoppedFolder) -> Survey:
     )
 
 
+def checkpointed_state(folder: StoppedFolder) -> tuple[StateMachine, dict[int, LogState]]:
+    """Return the checkpoint's state, and its segments by stream id. Blocks; raises StorageError."""
+    machine, path = StateMachine(BatchCache(0), 0), checkpoint.path_in(folder.path)
+    if not folder.files.exists(path):
+        return machine, {}
+    return machine, snapshot.restore(checkpoint.read(folder.files, path), machine)
+
+
 def last_state(folder: StoppedFolder, damages: list[str]) -> StateMachine:
     """Return the state at the end of the log, and add the log's damage to `damages`.
 
     Blocks; raises StorageError, OSError.
     """
-    machine = StateMachine(BatchCache(0), 0)
-    path = checkpoint.path_in(folder.path)
-    if folder.files.exists(path):
-        snapshot.restore(checkpoint.read(folder.files, path), machine)
+    machine, _ = checkpointed_state(folder)
     for entry in log_after_checkpoint(folder, machine.applied_index, damages):
         replay(machine, entry)
         machine.backlog.take_unwritten()
@@ -120,21 +127,31 @@ def log_after_checkpoint(
     folder: StoppedFolder, applied_index: int, damages: list[str]
 ) -> list[Entry]:
     """Return the entries after the checkpoint, without those that were truncated."""
-    entries: dict[int, Entry] = {}
+    entries = scan_log(
+        folder, applied_index, damages, lambda frame: Entry(frame.payload, frame.index, frame.term)
+    )
+    last = applied_index
+    while last + 1 in entries:
+        last += 1
+    return [entries[index] for index in range(applied_index + 1, last + 1)]
+
+
+def scan_log[T](
+    folder: StoppedFolder, after: int, damages: list[str], convert: Callable[[WalFrame], T]
+) -> dict[int, T]:
+    """Convert each readable entry after Raft index `after` that was not truncated. Blocks."""
+    entries: dict[int, T] = {}
     for found in WalScan(folder.files, folder.wal_folder).run():
         if isinstance(found, Finding):
             if found.is_damage:
                 damages.append(f"{folder.relative(found.path)}: {found.reason}")
             continue
         frame = found.frame
-        if frame.kind == FrameKind.ENTRY and frame.index > applied_index:
-            entries[frame.index] = Entry(frame.payload, frame.index, frame.term)
+        if frame.kind == FrameKind.ENTRY and frame.index > after:
+            entries[frame.index] = convert(frame)
         elif frame.kind == FrameKind.TRUNCATE:
             for index in range(frame.index, max(entries, default=0) + 1):
                 entries.pop(index, None)
         elif frame.kind == FrameKind.RESET:
             entries.clear()
-    last = applied_index
-    while last + 1 in entries:
-        last += 1
-    return [entries[index] for index in range(applied_index + 1, last + 1)]
+    return entries

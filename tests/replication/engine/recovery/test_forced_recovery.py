@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +20,7 @@ from cute_logger.replication.engine.recovery.startup import open_folder
 from cute_logger.replication.model.group_metadata import GroupMetadata, MemberRow
 from cute_logger.replication.raft.members import Config, Member, bootstrap_members
 from cute_logger.replication.streams.inspection.survey import Survey, survey
+from cute_logger.replication.streams.inspection.verification import Verification
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of
@@ -153,17 +155,47 @@ def test_learners_and_drained_nodes_keep_their_roles() -> None:
     )
 
 
-async def test_forced_recovery_can_be_undone(make_cluster: MakeCluster) -> None:
+def undo(folder: Path, done: Recovery) -> None:
+    """Copy the saved files back, as the runbook does."""
+    shutil.copytree(folder / done.kept_in, folder, dirs_exist_ok=True)
+    shutil.rmtree(folder / done.kept_in)
+
+
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["once", "repeated"])
+@pytest.mark.parametrize("has_checkpoint", [False, True], ids=["log", "checkpoint"])
+async def test_forced_recovery_can_be_undone(
+    make_cluster: MakeCluster, has_checkpoint: bool, is_repeated: bool
+) -> None:
     """The saved copy is complete, in case the lost disks come back after all."""
-    cluster = await crashed(make_cluster, b"a", b"b", b"c")
+    cluster = await make_cluster(limits=Limits(checkpoint_after_trim_s=60), timing=FAST)
+    await (await cluster.leader()).writes.create_stream("gone", {}, timeout_s=60)
+    await cluster.append(b"x", stream="gone")
+    await cluster.append(b"a")
+    if has_checkpoint:
+        await cluster.values("n1")
+        await cluster.stop("n1")
+        await cluster.start("n1")
+    await (await cluster.leader()).writes.delete_stream("gone", timeout_s=60)
+    await cluster.append(b"b")
+    await cluster.values("n1")
+    for name in cluster.addresses:
+        await cluster.crash(name)
     folder, before = cluster.folder_of("n1"), look_at(cluster, "n1")
-    kept = folder / force_n1(cluster).kept_in
-    shutil.rmtree(folder / "wal")
-    for name in ("wal", "node", "checkpoint"):
-        (kept / name).rename(folder / name)
+    assert (folder / "checkpoint").exists() == has_checkpoint
+    identity = (folder / "node").read_bytes()
+
+    done = force_n1(cluster)
+    if is_repeated:
+        with pytest.raises(NotConfirmed):
+            force_n1(cluster, before.cluster_id)
+    undo(folder, done)
     assert look_at(cluster, "n1") == before
+    with StoppedFolder.open(str(folder)) as stopped:
+        assert [each for each in Verification(stopped).run() if each.is_damage] == []
     await cluster.start()
-    assert await cluster.values("n1") == [b"a", b"b", b"c"]
+    for name in cluster.addresses:
+        assert await cluster.values(name) == [b"a", b"b"]
+    assert (folder / "node").read_bytes() == identity, "it was taken for damaged or rolled back"
 
 
 async def test_forced_recovery_requires_the_cluster_id(make_cluster: MakeCluster) -> None:

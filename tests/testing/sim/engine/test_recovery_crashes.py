@@ -3,6 +3,8 @@ the old cluster's, intact and ready for a retry of the command, or the new clust
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
 from cute_logger.replication.engine.recovery.forced_recovery import EVENTS, Recovery, force
@@ -47,14 +49,22 @@ def has_all(node: Recovered) -> bool:
 
 
 def put_back(disk: SimDisk) -> None:
-    """Restore the old cluster's folder from the saved copy."""
+    """Copy back the files that were saved, even if their backup was interrupted."""
     kept = f"/data/replaced-{OLD}"
-    disk.remove_folder("/data/wal")
-    disk.make_folder("/data/wal")
-    for name in ("node", "checkpoint", *(f"wal/{each}" for each in disk.listdir(f"{kept}/wal"))):
+    log = disk.listdir(f"{kept}/wal") if disk.exists(f"{kept}/wal") else []
+    for name in ("node", "checkpoint", *(f"wal/{each}" for each in log)):
+        if not disk.exists(f"{kept}/{name}"):
+            continue
         if disk.exists(f"/data/{name}"):
             disk.remove(f"/data/{name}")
         disk.open(f"/data/{name}", create=True).write_at(0, [read_all(disk, f"{kept}/{name}")])
+
+
+def is_undone(disk: SimDisk) -> bool:
+    """Put the saved files back, and return whether the folder is the old cluster's, and whole."""
+    put_back(disk)
+    with closing(open_folder(CONFIG, disk)) as node:
+        return node.members.cluster_id == OLD and node.folder.rollback is None and has_all(node)
 
 
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power"])
@@ -85,8 +95,8 @@ def test_interrupted_forced_recovery_leaves_the_old_or_the_new_cluster(power: bo
         node.close()
         disk.end_process()
         if not is_new:
+            assert is_undone(disk), f"stopped at change {change}"
             assert forced(disk).last_index == THERE
-        put_back(disk)
-        assert has_all(open_folder(CONFIG, disk)), f"stopped at change {change}"
+        assert is_undone(disk), f"stopped at change {change}"
         outcomes.add(is_new)
     assert outcomes == {False, True}
