@@ -13,13 +13,16 @@ import pytest
 from data_folders import busy, level_5, level_6, level_7, level_8, level_9, level_10
 
 from cute_logger.client import AsyncClient
-from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.replication.levels import NEWEST_LEVEL, TOKEN_MODES
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of, held_at_level
 from support.data_folders import copied, facts_of
 from support.extent import IS_WHOLE, sampled
 from support.kafka import kafka
 from support.releases import NEWEST, RELEASES
+
+RECORDING_TOKEN_MODE = {f"release-{each}" for each in RELEASES if each.level >= TOKEN_MODES}
+"""The folders whose state says that tokens were turned off."""
 
 
 @pytest.mark.parametrize(("name", "facts"), [("level-1", busy.facts), ("level-5", level_5.facts)])
@@ -28,11 +31,14 @@ async def test_earlier_data_folder_keeps_all_its_data(
 ) -> None:
     node = ProcessCluster(tmp_path, 1)
     copied(name, tmp_path).rename(node.data_of("n1"))
+    said = facts_of(name)
+    if name == "level-5":
+        await level_5.turn_tokens_off(node, said)
     node.start()
     try:
         await node.leader()
         async with AsyncClient(node.urls) as client:
-            assert await facts(client) == facts_of(name)
+            assert await facts(client) == said
             await busy.write(client, 20)
             assert (await client.cluster()).feature_level == NEWEST_LEVEL
     finally:
@@ -59,7 +65,10 @@ async def test_earlier_data_folder_keeps_its_indexes_kafka_groups_and_open_trans
     facts = level_6.facts if name == "level-6" else level_7.facts
     node = ProcessCluster(tmp_path, 1)
     copied(name, tmp_path).rename(node.data_of("n1"))
-    await check_continues(node, facts_of(name), facts)
+    kept = facts_of(name)
+    if name not in RECORDING_TOKEN_MODE:
+        await level_5.turn_tokens_off(node, kept["said"])
+    await check_continues(node, kept, facts)
 
 
 async def test_newest_release_opens_the_folder_of_a_killed_node_of_this_build(

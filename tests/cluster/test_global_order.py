@@ -8,11 +8,12 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
+from data_folders import level_5
 
 from cute_logger.client import AsyncClient, Record, TxAppend
 from cute_logger.testing import CuteCluster
 from cute_logger.testing.cluster import ProcessCluster
-from support.data_folders import copied
+from support.data_folders import copied, facts_of
 
 NAMES = [f"o-{number}" for number in range(8)]
 WRITERS, EACH, PARTS = 6, 10, 4
@@ -67,6 +68,8 @@ async def test_records_of_a_released_build_are_in_the_global_order(
 ) -> None:
     node = ProcessCluster(tmp_path, 1)
     copied(name, tmp_path).rename(node.data_of("n1"))
+    if name == "level-5":
+        await level_5.turn_tokens_off(node, facts_of(name))
     node.start()
     try:
         await node.leader()

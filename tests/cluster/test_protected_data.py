@@ -57,6 +57,17 @@ class Nodes(ProcessCluster):
         assert await self.exit_code(name) == 2
         assert self.log_of(name).count(REQUIRES_TOKENS) > before
 
+    async def check(self, name: str) -> tuple[bool, bool]:
+        """Return whether `cute node --check` fails without a root token, and names the tokens."""
+        members = ",".join(f"{node}=127.0.0.1:{port}" for node, port in self.raft.items())
+        settings = (
+            f"--data={self.data_of(name)}",
+            f"--cluster={members}",
+            f"--http=127.0.0.1:{self.http[name]}",
+        )
+        done = await cute("node", "--check", f"--id={name}", *settings)
+        return done.code == 2, REQUIRES_TOKENS in done.stdout.decode()
+
     async def cute(self, *words: object, token: str = ROOT):
         return await cute_here(*map(str, words), CUTE_SERVER=",".join(self.urls), CUTE_TOKEN=token)
 
@@ -220,26 +231,16 @@ async def test_upgrade_and_rollback_with_a_root_token_and_no_tls(tmp_path: Path)
 
 
 async def test_check_finds_data_that_requires_tokens(tmp_path: Path) -> None:
-    async def check() -> tuple[int, bool]:
-        data, members = nodes.data_of("n1"), f"n1=127.0.0.1:{nodes.raft['n1']}"
-        settings = (
-            f"--data={data}",
-            f"--cluster={members}",
-            f"--http=127.0.0.1:{nodes.http['n1']}",
-        )
-        done = await cute("node", "--check", "--id=n1", *settings)
-        return done.code == 2, REQUIRES_TOKENS in done.stdout.decode()
-
     async with running(tmp_path, ROOT, count=1) as nodes:
         nodes.kill()  # only its log requires tokens
-        assert await check() == (True, True)
+        assert await nodes.check("n1") == (True, True)
         await nodes.restart("n1", ROOT)
         await nodes.halt("n1")  # now its checkpoint does
-        assert await check() == (True, True)
+        assert await nodes.check("n1") == (True, True)
         await nodes.restart("n1", ROOT)
         assert (await nodes.cute("token", "off")).code == 0
         nodes.kill()
-        assert await check() == (False, False)
+        assert await nodes.check("n1") == (False, False)
 
 
 async def test_protected_stream_is_restored_into_an_open_cluster_only_on_request(
@@ -261,3 +262,27 @@ async def test_protected_stream_is_restored_into_an_open_cluster_only_on_request
         await source.restart("n1")
         assert (await source.cute("stream", "rm", "salaries", "--yes")).code == 0
         assert (await source.cute(*restore)).code == 0
+
+
+@pytest.mark.parametrize("release", [None, "0.16.0"])
+async def test_stream_from_before_tokens_is_restored_into_an_open_cluster_only_on_request(
+    tmp_path: Path, release: str | None
+) -> None:
+    (other := tmp_path / "other").mkdir()
+    async with (
+        running(tmp_path, count=1, release=release) as source,
+        running(other, count=1) as target,
+    ):
+        until_then = f"--until={await source.back_up(release)}"
+        restore = ("backup", "restore-stream", tmp_path / "backups", "salaries", until_then)
+        assert (await target.cute(*restore, "--as=never-protected")).code == 0
+
+        await source.restart("n1", ROOT, release=release)
+        async with AsyncClient(source.urls, token=ROOT) as log:
+            await log.create_stream("marker")
+            await log.produce("marker", "after the evidence")
+        await source.back_up(release)
+        refused = await target.cute(*restore, "--as=copy")
+        assert (refused.code, "--even-if-open" in refused.stderr) == (1, True), refused.stderr
+        assert b"copy" not in (await target.cute("stream", "ls")).stdout
+        assert (await target.cute(*restore, "--as=copy", "--even-if-open")).code == 0

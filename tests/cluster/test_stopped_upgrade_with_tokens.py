@@ -1,7 +1,8 @@
 """A stopped cluster of 0.16.0 with tokens starts on this build, while one member stays down.
 
-That release's state does not record that its data requires tokens. The first leader of this build
-decides it with the rise of the level, and does not wait for the absent member.
+That release's state does not record that its data requires tokens, but its audit stream shows it.
+The first leader of this build records it with the rise of the level, and does not wait for the
+absent member.
 """
 
 from __future__ import annotations
@@ -145,7 +146,7 @@ async def test_cluster_starts_whole_and_closed(nodes: Nodes) -> None:
             with pytest.raises(Forbidden):
                 await log.read("topic")
 
-        await nodes.expect_refusal_to_run("n3")  # it learns that from its peers
+        await nodes.expect_refusal_to_run("n3")
         nodes.launch("n3", ROOT)
         await nodes.leader()
         await check_whole(nodes, "n3")
@@ -186,15 +187,54 @@ async def test_absent_member_counts_as_having_a_root_token(nodes: Nodes) -> None
     await check_whole(nodes, "n3")
 
 
-async def test_majority_without_root_tokens_does_not_open_the_data(nodes: Nodes) -> None:
-    """The absent member may be the only one that still has its root token."""
+@pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
+async def test_nodes_that_all_lack_the_root_token_do_not_start(
+    nodes: Nodes, is_killed: bool
+) -> None:
+    """After a kill, only the logs have the audit stream."""
     await fill(nodes, ROOT)
-    await stop_all(nodes)
+    if is_killed:
+        for name in nodes.http:
+            await call(nodes.url(name), "GET", "streams?consistency=linearizable")
+        nodes.kill()
+        assert not (nodes.data_of("n1") / "checkpoint").exists()
+    else:
+        await stop_all(nodes)
 
-    for name in "n1", "n2":
-        nodes.launch(name)
-    await until(lambda: any(REQUIRES_TOKENS in nodes.log_of(name) for name in ("n1", "n2")))
-    nodes.kill("n1", "n2")
+    assert await nodes.check("n1") == (True, True)
+    for name in nodes.http:
+        await nodes.expect_refusal_to_run(name)  # alone, so it has served nothing
     for name in nodes.http:
         nodes.launch(name, ROOT)
     await check_whole(nodes, await nodes.leader())
+
+
+async def test_cluster_that_had_turned_tokens_off_follows_the_refusal(nodes: Nodes) -> None:
+    await fill(nodes, ROOT)
+    await stop_all(nodes)
+    for name in nodes.http:
+        nodes.launch(name, release=RELEASE)
+    await nodes.leader()
+    await stop_all(nodes)
+
+    await nodes.expect_refusal_to_run("n1")
+    way = "start the nodes with a root token, run `cute token off`, and restart them without it"
+    assert way in nodes.log_of("n1")
+    nodes.variables["CUTE_TOKEN"] = "new"
+    for name in nodes.http:
+        nodes.launch(name, "new")
+    await nodes.leader()
+    assert (await nodes.cute("token", "off", token="new")).code == 0
+    for name in nodes.http:
+        await nodes.restart(name)
+    for name in nodes.http:
+        assert await nodes.values(name, None) == [b"secret"]
+
+
+async def test_cluster_that_never_had_tokens_stays_open(nodes: Nodes) -> None:
+    await fill(nodes)
+    await stop_all(nodes)
+    assert await nodes.check("n1") == (False, False)
+    for name in nodes.http:
+        nodes.launch(name)
+    assert await nodes.values(await nodes.leader(), None) == [b"secret"]

@@ -16,6 +16,8 @@ import json
 import shutil
 import signal
 import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -105,23 +107,44 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
     }
 
 
-async def fill(node: ProcessCluster, earlier: tuple[str, ...]) -> None:
-    """Start the node with the command prefix `earlier`, and write all of the above."""
-    secret = node.folder / "root-token"
+@asynccontextmanager
+async def with_root_token(node: ProcessCluster) -> AsyncIterator[AsyncClient]:
+    """Run the node with a root token during the block, and then stop it."""
+    secret, site = node.folder / "root-token", node.sites["n1"]
     secret.write_text(ROOT_TOKEN)
     secret.chmod(0o600)
     node.variables["CUTE_TOKEN"] = ROOT_TOKEN
-    guarded = replace(node.sites["n1"], prefix=(*earlier, f"CUTE_ROOT_TOKEN_FILE={secret}"))
-    node.sites["n1"] = guarded
+    prefix = (*(site.prefix or ("env",)), f"CUTE_ROOT_TOKEN_FILE={secret}")
+    node.sites["n1"] = replace(site, prefix=prefix)
     node.start()
-    await node.leader()
-    async with AsyncClient(node.urls, token=ROOT_TOKEN) as client:
+    try:
+        await node.leader()
+        async with AsyncClient(node.urls, token=ROOT_TOKEN) as client:
+            yield client
+    finally:
+        node.signal(signal.SIGTERM)
+        node.processes["n1"].wait(60)
+        node.sites["n1"] = site
+
+
+async def turn_tokens_off(node: ProcessCluster, said: dict[str, Any]) -> None:
+    """Let the stopped node run without tokens, and add the audit event to its facts `said`.
+
+    Below feature level 10, `fill` could not record that it had turned them off.
+    """
+    async with with_root_token(node) as client:
+        await set_tokens_required(client, is_required=False)
+        (event,) = await client.read("_audit", offset=len(said["kept"]["_audit"]))
+    said["kept"]["_audit"].append([event.offset, (event.value or b"").decode()])
+
+
+async def fill(node: ProcessCluster, earlier: tuple[str, ...]) -> None:
+    """Start the node with the command prefix `earlier`, and write all of the above."""
+    node.sites["n1"] = replace(node.sites["n1"], prefix=earlier)
+    async with with_root_token(node) as client:
         await act(client)
         if ((await client.cluster()).feature_level or 0) >= TOKEN_MODES:
             await set_tokens_required(client, is_required=False)
-    node.signal(signal.SIGTERM)
-    node.processes["n1"].wait(60)
-    node.sites["n1"] = replace(guarded, prefix=earlier)
     node.start()
     await node.leader()
     async with AsyncClient(node.urls) as client:

@@ -43,6 +43,11 @@ class Runbook:
             }
         self.here |= here or {}
 
+    def skip_to(self, words: str) -> None:
+        """Skip the blocks before the next one that contains `words`."""
+        while words not in self._blocks[0]:
+            del self._blocks[0]
+
     async def do(self, blocks: int = 1, code: int | None = 0) -> str:
         """Run the next blocks in one shell, and return their output.
 
