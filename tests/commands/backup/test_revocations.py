@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import errno
 import os
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from cute_logger.client import AsyncClient
+from support.command import cute_here
 from support.data_folders import flip
 
+from ...node.conftest import leading, node_config
 from .test_archive import Site, moment, open_site, site  # noqa: F401
 from .test_histories import roll_back, save_disk
 
@@ -163,3 +167,30 @@ async def test_broken_download_leaves_out_only_that_file(
     monkeypatch.setattr("cute_logger.commands.backup.location.DOWNLOAD_PAUSES_S", ())
     said = await old.restore(f"--until-index={index}")
     assert (MAY_BE_MISSING in said, "invalidated since: leaked" in said) == (True, True)
+
+
+async def test_stream_that_is_replayed_from_before_tokens_requires_them(
+    start_node, tmp_path: Path
+) -> None:
+    config = node_config(tmp_path / "source")
+    async with leading(config) as node, AsyncClient(config.http_url) as client:
+        source = Site(node, client, tmp_path)
+        async with source.following():
+            await source.produce("a")
+            await client.delete_stream("orders")
+    target = (await start_node()).config.http_url
+    restore = "backup", "restore-stream", str(source.path), "orders", f"--server={target}"
+    assert (await cute_here(*restore, "--as=never-protected")).code == 0
+
+    (file := tmp_path / "root").touch(mode=0o600)
+    file.write_text(token := "the-root-token")
+    async with (
+        leading(replace(config, root_token_file=str(file))),
+        AsyncClient(config.http_url, token=token) as client,
+    ):
+        await client.produce("marker", "after the entry that requires tokens", create=True)
+        create = "backup", "create", str(source.path)
+        assert (await cute_here(*create, CUTE_SERVER=config.http_url, CUTE_TOKEN=token)).code == 0
+    refused = await cute_here(*restore)
+    assert (refused.code, "its data required tokens" in refused.stderr) == (1, True), refused.stderr
+    assert (await cute_here(*restore, "--even-if-open")).code == 0
