@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ..health.model import CertificateValidity
+from .acceptance import VERIFY_FLAGS
 from .pem import pem_file
 
 
@@ -36,14 +37,17 @@ def ca_validity(
     """Return the validity of the first CA certificate in `trusted` that stops vouching for a node.
 
     A file may also hold unrelated CAs, or an old and a new one with the same name. So certificates
-    are added, the longest-lived first, until a client context with them `accepts` the node.
+    are added, the longest-lived first, until a client context with them `accepts` the node. An
+    intermediate CA is enough only if the file lacks its root, which may be all that clients have.
     """
     validities = (validity_of(each, "tls_ca") for each in trusted.get_ca_certs())
     pairs = zip(validities, trusted.get_ca_certs(binary_form=True), strict=True)
-    *longer, shortest = sorted(pairs, key=lambda pair: -pair[0].expires_at)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    for validity, certificate in longer:
-        context.load_verify_locations(cadata=certificate)
-        if accepts(context):
-            return validity
-    return shortest[0]
+    by_expiry = sorted(pairs, key=lambda pair: -pair[0].expires_at)
+    for flags in VERIFY_FLAGS & ~ssl.VERIFY_X509_PARTIAL_CHAIN, VERIFY_FLAGS:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_flags = flags
+        for validity, certificate in by_expiry:
+            context.load_verify_locations(cadata=certificate)
+            if accepts(context):
+                return validity
+    return by_expiry[-1][0]

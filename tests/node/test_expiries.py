@@ -156,13 +156,15 @@ def write_chain(folder: Path, own: Issued, chain: list[Issued], trusted: list[Is
         ("old root that has not signed", 365, 999),
         ("root renewed with its key", 365, 999),
         ("expired certificate that is not needed", 365, 999),
+        ("intermediates without their root", 365, 999),
+        ("intermediate that outlives its root", 365, 10),
     ],
 )
 async def test_first_expiry_of_the_chain_in_use_is_reported(
     start_node: Any, tmp_path: Path, case: str, cert_days: int, ca_days: int
 ) -> None:
     old, new = Issued("root", 10), Issued("root", 999)
-    middle = Issued("middle", 10, new)
+    middle, lasting = Issued("middle", 10, new), Issued("lasting", 999, old)
     signer, chain, trusted = {
         "expiring root": (old, [], [old]),
         "expiring intermediate": (middle, [middle], [new]),
@@ -171,6 +173,8 @@ async def test_first_expiry_of_the_chain_in_use_is_reported(
         "old root that has not signed": (new, [], [old, new]),
         "root renewed with its key": (old, [], [old, Issued("root", 999, key=old.key)]),
         "expired certificate that is not needed": (new, [Issued("cross", -1)], [new]),
+        "intermediates without their root": (lasting, [], [Issued("former", -1, new), lasting]),
+        "intermediate that outlives its root": (lasting, [], [old, lasting]),
     }[case]
     settings = write_chain(tmp_path, Issued("n1", 365, signer), chain, trusted)
     node = await start_node(**settings)
