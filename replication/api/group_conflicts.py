@@ -52,7 +52,7 @@ def queue_refusal(
     if queue is None:
         return None
     start = machine.streams[stream].log_start_offset
-    if offset is not None and offset >= queue.done_to and all(each < start for each in queue.open):
+    if offset is not None and offset >= queue.read_to and all(each < start for each in queue.open):
         return None
     return LeaseLost(
         f"the group {group} belongs to workers in {base_stream_name(stream)}, which would repeat"

@@ -185,6 +185,16 @@ async def test_consumer_takes_over_from_finished_workers(node, log, send) -> Non
     assert await log.committed_offset("mailers", "mails") == 3
 
 
+async def test_trimmed_open_job_does_not_let_a_commit_rewind(node, log) -> None:
+    await use_queue(log, has_open_job=True)
+    await until(lambda: not node.replica.jobs.has_workers("mailers"))  # it would close that job
+    await log.trim("mails", 1)
+    async with kafka(node.config.http) as end:
+        assert await commit(end, 1) == INCONSISTENT_GROUP_PROTOCOL
+        assert await commit(end, 2) == 0
+    assert await work(log) == []
+
+
 async def test_member_that_joined_before_the_workers_cannot_commit(node, log) -> None:
     await join_alone(node.config.http, "mailers", "mails")
     await use_queue(log, has_open_job=True)
