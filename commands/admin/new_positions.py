@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...client.errors import InvalidRequest, LeaseLost, Refused
@@ -101,12 +102,22 @@ class _Positions:
         return is_trimmed or position.stream in self._group.gaps
 
     async def furthest_in(self, partition: StreamInfo) -> _Progress | None:
+        return max(await self._all_in(partition), key=self._rank, default=None)
+
+    async def lost_without(self, names: set[str], partition: StreamInfo) -> _Progress | None:
+        """Return the furthest progress, if only the positions in `names` have reached it."""
+        found = await self._all_in(partition)
+        others = (each.offset for each in found if each.source.stream not in names)
+        reached = max(others, default=-1)
+        return max((each for each in found if each.offset > reached), key=self._rank, default=None)
+
+    async def _all_in(self, partition: StreamInfo) -> list[_Progress]:
         found = []
         for source in self.covering(partition):
             point = self._points.get(source.stream)
             offset = await point.offset_in(self._client, partition) if point else source.offset
             found.append(_Progress(partition, offset or 0, source, point))
-        return max(found, key=self._rank, default=None)
+        return found
 
     def _rank(self, progress: _Progress) -> tuple[int, bool, _Point]:
         return progress.offset, not self.has_gap(progress.source), progress.point or _Point(0)
@@ -238,8 +249,8 @@ async def _plan_remainder(
     for each in covered:
         left.pop(each.name, None)
     partitions = [each for name, each in left.items() if base_stream_name(name) in topics]
-    found = filter(None, await map_concurrently(positions.furthest_in, partitions))
-    kept = [each for each in found if each.source.stream in patterns]
+    found = await map_concurrently(partial(positions.lost_without, patterns), partitions)
+    kept = [*filter(None, found)]
     for progress in kept:
         _check_no_jobs(group, positions.covering(progress.partition))
     offsets = {public_name(each.partition): each.offset for each in kept}

@@ -202,6 +202,18 @@ async def test_narrower_pattern_keeps_the_progress_in_other_streams(log, shell) 
     assert await lags(log) == {"@orders,returns": 0}
 
 
+async def test_removal_of_a_split_pattern_leaves_its_other_successor_usable(log, shell) -> None:
+    await log.produce("returns", "r")
+    await process(log, "@orders,returns")
+    index = await log.committed_offset("g", "@orders,returns")
+    for position in "@orders", "@returns":
+        await log.commit_offset("g", position, index)
+    assert (await shell("group commit g @orders --continue")).code == 0
+    await log.produce("returns", "s")
+    assert await process(log, "@returns") == "s"
+    assert [*await lags(log)] == ["@orders", "@returns"]
+
+
 async def test_left_position_is_removed_later_despite_its_gap(log, shell) -> None:
     await process(log, "orders")
     await switch_by_commits(log, "@orders")
