@@ -235,6 +235,17 @@ def _check_complete(group: str, positions: _Positions, progress: _Progress) -> N
         )
 
 
+async def _check_no_gap_in_partition(client: AsyncClient, group: str, progress: _Progress) -> None:
+    """Raise InvalidRequest if a pattern's gap is in this partition: an offset would hide it."""
+    partition, source = progress.partition, progress.source
+    page = await client.read_log_page(first_partition(partition.name), source.offset or 0, limit=1)
+    if page.gaps:
+        raise InvalidRequest(
+            f"records of {public_name(partition)} were removed before group {group} read them:"
+            f" move its position {source.stream} past them first"
+        )
+
+
 async def _plan_remainder(
     client: AsyncClient,
     group: str,
@@ -253,6 +264,8 @@ async def _plan_remainder(
     kept = [*filter(None, found)]
     for progress in kept:
         _check_no_jobs(group, positions.covering(progress.partition))
+        if positions.has_gap(progress.source):
+            await _check_no_gap_in_partition(client, group, progress)
     offsets = {public_name(each.partition): each.offset for each in kept}
     return await plan_move(client, group, offsets) if offsets else None
 

@@ -202,6 +202,18 @@ async def test_narrower_pattern_keeps_the_progress_in_other_streams(log, shell) 
     assert await lags(log) == {"@orders,returns": 0}
 
 
+@pytest.mark.parametrize(("trimmed", "code"), [("returns", 1), ("orders@0", 0)])
+async def test_starting_over_hides_no_gap_in_other_streams(log, shell, trimmed, code) -> None:
+    await log.produce("returns", "r")
+    await process(log, "@orders,returns")
+    await log.produce(trimmed, "s")
+    await log.trim(trimmed, (await log.stream(trimmed)).high_watermark)
+    done = await shell("group commit g @orders --start-over")
+    assert (done.code, "of returns were removed" in done.stderr) == (code, bool(code))
+    assert (await shell("group commit g @orders,returns latest")).code == 0
+    assert (await shell("group commit g @orders --start-over")).code == 0
+
+
 async def test_removal_of_a_split_pattern_leaves_its_other_successor_usable(log, shell) -> None:
     await log.produce("returns", "r")
     await process(log, "@orders,returns")
