@@ -272,6 +272,7 @@ async def test_position_that_was_used_during_the_switch_is_kept(log, shell) -> N
 async def test_paused_consumer_of_the_old_pattern_is_fenced(log, shell) -> None:
     await process(log, "@orders")
     lease = await log.lease("g", "@orders", ttl_ms=1)
+    await asyncio.sleep(0.3)  # a lease expires only with the next tick of log time
     assert (await shell("group commit g @ord* --continue")).code == 0
     with pytest.raises(LeaseLost):
         await log.commit_offset("g", "@orders", lease.offset, lease=lease)
