@@ -95,7 +95,7 @@ class _Reads(SharedRequest[int | bytes, Any]):
         calls = self._waiting()
         if len(calls) < 2:
             return
-        self._attempts.sharing = Sharing(len(calls))
+        self._attempts.sharing = sharing = Sharing(len(calls))
         try:
             outcomes = await self._request(calls, KEEP_REST, self._attempts)
         except CuteError:
@@ -104,8 +104,8 @@ class _Reads(SharedRequest[int | bytes, Any]):
         if 2 * sum(not isinstance(each, str | None) for each in outcomes) < len(calls):
             self._reads.keep_apart(self._form)
         while (handle := _settle_all(calls, outcomes)) is not None:
-            attempts = Attempts(self._attempts.deadline)
-            attempts.sharing = Sharing(sum(each == handle for each in outcomes))
+            sharing.calls = sum(each == handle for each in outcomes)
+            attempts = Attempts(self._attempts.deadline, sharing=sharing)
             outcomes = await self._request(calls, handle, attempts)
 
     async def _request(self, calls: _Calls, rest: str, attempts: Attempts) -> list[Any]:

@@ -19,6 +19,7 @@ from cute_logger.client import (
     Record,
     UnknownKey,
 )
+from cute_logger.client.transport import caller
 from cute_logger.client.transport.calls import shared_reads, sharing
 from cute_logger.client.transport.links.http import HttpPool
 from cute_logger.node.http import late_reads
@@ -237,6 +238,28 @@ async def test_slow_reads_are_done_once(node, log, sent, monkeypatch, kind: str)
     found = await asyncio.gather(*calls.values(), return_exceptions=True)
     assert [*map(comparable, found)] == [*map(comparable, expected)]
     assert sorted(begun) == sorted(items)
+
+
+async def test_slow_reads_are_collected_at_their_follower(cluster, sent, monkeypatch) -> None:
+    monkeypatch.setattr(node_shared_reads, "WAIT_S", 0.01)
+    monkeypatch.setattr(late_reads, "KEEP_S", DEADLINE_S)
+    monkeypatch.setattr(caller, "READS_PER_FOLLOWER", 1)
+    last, begun, may_finish = Searches.last, [], asyncio.Event()
+
+    async def slow(self, stream, key, *arguments):
+        begun.append(key)
+        await may_finish.wait()
+        return await last(self, stream, key, *arguments)
+
+    urls = [node.config.http_url for node in cluster]
+    async with AsyncClient(urls, read_from="followers", timeout=DEADLINE_S) as log:
+        await fill(log)
+        monkeypatch.setattr(Searches, "last", slow)
+        found = asyncio.gather(*(log.get("s", key) for key in KEYS))
+        await until(lambda: len(sent) >= 3)  # one alone, the shared one, and the one for its rest
+        may_finish.set()
+        assert [each.key for each in await found] == KEYS
+    assert sorted(begun) == sorted(KEYS)
 
 
 async def test_handle_works_once_for_its_own_request(node, log, monkeypatch) -> None:
