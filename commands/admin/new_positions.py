@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...client.errors import InvalidRequest, LeaseLost, Refused
@@ -101,12 +102,22 @@ class _Positions:
         return is_trimmed or position.stream in self._group.gaps
 
     async def furthest_in(self, partition: StreamInfo) -> _Progress | None:
+        return max(await self._all_in(partition), key=self._rank, default=None)
+
+    async def lost_without(self, names: set[str], partition: StreamInfo) -> _Progress | None:
+        """Return the furthest progress, if only the positions in `names` have reached it."""
+        found = await self._all_in(partition)
+        others = (each.offset for each in found if each.source.stream not in names)
+        reached = max(others, default=-1)
+        return max((each for each in found if each.offset > reached), key=self._rank, default=None)
+
+    async def _all_in(self, partition: StreamInfo) -> list[_Progress]:
         found = []
         for source in self.covering(partition):
             point = self._points.get(source.stream)
             offset = await point.offset_in(self._client, partition) if point else source.offset
             found.append(_Progress(partition, offset or 0, source, point))
-        return max(found, key=self._rank, default=None)
+        return found
 
     def _rank(self, progress: _Progress) -> tuple[int, bool, _Point]:
         return progress.offset, not self.has_gap(progress.source), progress.point or _Point(0)
@@ -224,6 +235,17 @@ def _check_complete(group: str, positions: _Positions, progress: _Progress) -> N
         )
 
 
+async def _check_no_gap_in_partition(client: AsyncClient, group: str, progress: _Progress) -> None:
+    """Raise InvalidRequest if a pattern's gap is in this partition: an offset would hide it."""
+    partition, source = progress.partition, progress.source
+    page = await client.read_log_page(first_partition(partition.name), source.offset or 0, limit=1)
+    if page.gaps:
+        raise InvalidRequest(
+            f"records of {public_name(partition)} were removed before group {group} read them:"
+            f" move its position {source.stream} past them first"
+        )
+
+
 async def _plan_remainder(
     client: AsyncClient,
     group: str,
@@ -238,10 +260,12 @@ async def _plan_remainder(
     for each in covered:
         left.pop(each.name, None)
     partitions = [each for name, each in left.items() if base_stream_name(name) in topics]
-    found = filter(None, await map_concurrently(positions.furthest_in, partitions))
-    kept = [each for each in found if each.source.stream in patterns]
+    found = await map_concurrently(partial(positions.lost_without, patterns), partitions)
+    kept = [*filter(None, found)]
     for progress in kept:
         _check_no_jobs(group, positions.covering(progress.partition))
+        if positions.has_gap(progress.source):
+            await _check_no_gap_in_partition(client, group, progress)
     offsets = {public_name(each.partition): each.offset for each in kept}
     return await plan_move(client, group, offsets) if offsets else None
 

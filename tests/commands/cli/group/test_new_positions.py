@@ -202,6 +202,30 @@ async def test_narrower_pattern_keeps_the_progress_in_other_streams(log, shell) 
     assert await lags(log) == {"@orders,returns": 0}
 
 
+@pytest.mark.parametrize(("trimmed", "code"), [("returns", 1), ("orders@0", 0)])
+async def test_starting_over_hides_no_gap_in_other_streams(log, shell, trimmed, code) -> None:
+    await log.produce("returns", "r")
+    await process(log, "@orders,returns")
+    await log.produce(trimmed, "s")
+    await log.trim(trimmed, (await log.stream(trimmed)).high_watermark)
+    done = await shell("group commit g @orders --start-over")
+    assert (done.code, "of returns were removed" in done.stderr) == (code, bool(code))
+    assert (await shell("group commit g @orders,returns latest")).code == 0
+    assert (await shell("group commit g @orders --start-over")).code == 0
+
+
+async def test_removal_of_a_split_pattern_leaves_its_other_successor_usable(log, shell) -> None:
+    await log.produce("returns", "r")
+    await process(log, "@orders,returns")
+    index = await log.committed_offset("g", "@orders,returns")
+    for position in "@orders", "@returns":
+        await log.commit_offset("g", position, index)
+    assert (await shell("group commit g @orders --continue")).code == 0
+    await log.produce("returns", "s")
+    assert await process(log, "@returns") == "s"
+    assert [*await lags(log)] == ["@orders", "@returns"]
+
+
 async def test_left_position_is_removed_later_despite_its_gap(log, shell) -> None:
     await process(log, "orders")
     await switch_by_commits(log, "@orders")
@@ -248,6 +272,7 @@ async def test_position_that_was_used_during_the_switch_is_kept(log, shell) -> N
 async def test_paused_consumer_of_the_old_pattern_is_fenced(log, shell) -> None:
     await process(log, "@orders")
     lease = await log.lease("g", "@orders", ttl_ms=1)
+    await asyncio.sleep(0.3)  # a lease expires only with the next tick of log time
     assert (await shell("group commit g @ord* --continue")).code == 0
     with pytest.raises(LeaseLost):
         await log.commit_offset("g", "@orders", lease.offset, lease=lease)
