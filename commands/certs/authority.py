@@ -21,7 +21,7 @@ from typing import Final, Self
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -39,9 +39,13 @@ CLOCKS_APART: Final = timedelta(hours=1)
 """Backdating of certificates, so that a node whose clock is behind accepts a new one."""
 LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
+_EdwardsKey = ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey
+"""The keys whose signatures have a fixed hash."""
+_SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | _EdwardsKey
+
 
 class Authority:
-    def __init__(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
+    def __init__(self, certificate: x509.Certificate, key: _SigningKey) -> None:
         self.certificate = certificate
         self._key = key
 
@@ -70,8 +74,8 @@ class Authority:
             raise ValueError("the key has a passphrase") from error
         except (ValueError, UnsupportedAlgorithm) as error:
             raise ValueError("the key file contains no PEM key") from error
-        if not isinstance(signing, ec.EllipticCurvePrivateKey):
-            raise ValueError("expected an elliptic-curve key, as created by `cute certs`")
+        if not isinstance(signing, _SigningKey):
+            raise ValueError("expected an RSA, ECDSA or EdDSA key")
         if signing.public_key() != found.public_key():
             raise ValueError("certificate and key do not match")
         return cls(found, signing)
@@ -103,7 +107,7 @@ class Authority:
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(self._key_identifier(), critical=False)
-            .sign(self._key, hashes.SHA256())
+            .sign(self._key, None if isinstance(self._key, _EdwardsKey) else hashes.SHA256())
         )
         return {
             f"{node}.pem": certificate.public_bytes(Encoding.PEM),
@@ -197,6 +201,6 @@ def _x509_host(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _key_pem(key: _SigningKey) -> bytes:
     text: bytes = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return text

@@ -10,7 +10,7 @@ from unittest import mock
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -91,12 +91,13 @@ def foreign_ca(
     parent: Path | None = None,
     is_ca: bool = True,
     minutes: tuple[int, int] = (-600, 60_000),
+    key: CertificateIssuerPrivateKeyTypes | None = None,
 ) -> None:
     """Write a CA as another program might, valid between these `minutes` from now.
 
     It is an intermediate of the CA in the folder `parent`, or else a root.
     """
-    key = signing_key = ec.generate_private_key(ec.SECP256R1())
+    key = signing_key = key or ec.generate_private_key(ec.SECP256R1())
     subject = issuer = x509.Name.from_rfc4514_string(f"CN={folder.name}")
     if parent is not None:
         issuer = x509.load_pem_x509_certificate((parent / "ca.pem").read_bytes()).subject
@@ -116,4 +117,5 @@ def foreign_ca(
     for extension in extensions:
         builder = builder.add_extension(extension, critical=False)
     folder.mkdir(exist_ok=True)
-    write_files(folder, Authority(builder.sign(signing_key, hashes.SHA256()), key).files)
+    digest = None if isinstance(signing_key, ed25519.Ed25519PrivateKey) else hashes.SHA256()
+    write_files(folder, Authority(builder.sign(signing_key, digest), key).files)

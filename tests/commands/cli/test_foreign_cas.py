@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 
 from cute_logger.common.tls.certificates import Certificates
 from support.certificates import files_of, foreign_ca
@@ -18,6 +19,18 @@ INIT = ("certs", "init", "--renew", "--node", f"n1={HOST}")
 @pytest.mark.parametrize("extensions", [[], [x509.SubjectKeyIdentifier(b"not from SHA-1")]])
 async def test_any_key_identifier_works(tmp_path, extensions) -> None:
     foreign_ca(tmp_path, *extensions)
+    done = await cute_here(*INIT, str(tmp_path))
+    assert (done.code, done.stderr) == (0, "")
+    assert not Certificates(files_of(tmp_path, "n1"), "n1", HOST).current.fault
+
+
+@pytest.mark.parametrize(
+    "new_key",
+    [lambda: rsa.generate_private_key(65537, 2048), ed25519.Ed25519PrivateKey.generate],
+    ids=["rsa", "ed25519"],
+)
+async def test_any_kind_of_key_works(tmp_path, new_key) -> None:
+    foreign_ca(tmp_path, key=new_key())
     done = await cute_here(*INIT, str(tmp_path))
     assert (done.code, done.stderr) == (0, "")
     assert not Certificates(files_of(tmp_path, "n1"), "n1", HOST).current.fault
