@@ -31,7 +31,7 @@ _HEADING: Final = re.compile(rf"(?=[\w\"]){_NAME}([{_SEPARATORS}]){_NAME}(?:\1{_
 FOR_EXCEL: Final = re.compile(r'"?sep=(.)"?[\r\n]*')
 """Matches the `sep=` line with which Excel declares the separator before the CSV header."""
 _QUOTED_CELL: Final = re.compile(rf'(?<![^{_SEPARATORS}\r\n ])"[^"]*+(?>""[^"]*+)*+"')
-_TAB_AS_PADDING: Final = re.compile(r"[,;|] *\t")
+_TAB_AS_PADDING: Final = re.compile(r"[,;|] *\t|\t *[,;|]")
 _LINE: Final = re.compile(r"[^\r\n]+")
 
 
