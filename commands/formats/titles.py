@@ -146,9 +146,12 @@ def can_be_data(lines: Sequence[str], separator: str) -> bool:
     if not rows:
         return True
     first, *below = rows
-    if any(map(_is_name, first.cells)):
-        return len(first.cells) == 1 and not all(_kind_of(row.cells[0]) for row in below)
-    return not _has_only_integers(first) or any(map(_has_only_integers, below))
+    if not any(map(_is_name, first.cells)):
+        return not _has_only_integers(first) or any(map(_has_only_integers, below))
+    if len(first.cells) == 1:
+        return not all(_kind_of(row.cells[0]) for row in below)
+    others = [row for row in below if row.cells != first.cells]
+    return _recurs(first, others, range(len(first.cells))) and not _has_quantities(first, others)
 
 
 def has_numbered_columns(lines: Sequence[str], separator: str) -> bool:

@@ -212,6 +212,14 @@ def test_byte_order_mark_begins_a_file_only_before_a_row(tmp_path: Path, saved, 
     assert [*map(json.loads, rows_in(tmp_path, saved.encode(), header_line=1))] == rows
 
 
+def test_file_without_a_header_keeps_the_rows_that_equal_its_first(tmp_path: Path) -> None:
+    saved = b"GET,home,ok\nPUT,cart,ok\nGET,home,ok\n"
+    with pytest.raises(click.ClickException, match="line 3 repeats the header, but can also be"):
+        rows_in(tmp_path, saved)
+    assert len(rows_in(tmp_path, (b"method,page,result\n" + saved) * 2)) == 6
+    assert len(rows_in(tmp_path, b"name,size\nname,20\n" * 2)) == 2
+
+
 @pytest.mark.parametrize(
     ("first", "second", "reason"),
     [
