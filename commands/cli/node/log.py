@@ -13,7 +13,7 @@ from msgspec.structs import astuple
 
 from ....client.record import Record
 from ....common.headers import from_stored
-from ....replication.engine.recovery.fenced_folder import fence_of
+from ....replication.engine.recovery.fenced_folder import check_not_diverged, fence_of
 from ....replication.streams.inspection.dump import Dump, Row, Selection, UnknownName
 from ....replication.streams.inspection.export import Export, ExportedRecord
 from ....replication.streams.inspection.verification import Verification
@@ -102,6 +102,8 @@ def export(path: str, stream: str, unshared: bool) -> None:
     with _open_folder(path) as folder:
         exported = 0
         fence = fence_of(folder) if unshared else None
+        if fence is not None:
+            check_not_diverged(folder, fence)
         try:
             for record in Export(folder).records(stream, fence):
                 exported += 1

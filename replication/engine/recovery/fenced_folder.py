@@ -19,6 +19,8 @@ from ....storage.segments.store import Store
 from ...config import ReplicaConfig
 from ...model.partitions import base_stream_name, partitions_of
 from ...streams.inspection.export import shared_until
+from ...streams.inspection.known_history import KnownHistory
+from ...streams.inspection.survey import survey
 from ...streams.snapshots.staging import stage_as_piece
 from .forced_recovery import NotConfirmed, apply_all, write_applied
 from .startup import Recovered, open_folder
@@ -55,6 +57,23 @@ def fence_of(folder: StoppedFolder) -> Succession:
             "has reached the new one"
         )
     return fence
+
+
+def check_not_diverged(folder: StoppedFolder, fence: Succession) -> None:
+    """Raise NotConfirmed if the folder's commits show that `fence.shares` is wrong about it.
+
+    That is so if the folder has committed an older term's entry in place of the last shared one.
+    Blocks; raises StorageError, OSError.
+    """
+    history = KnownHistory(folder, survey(folder))
+    committed = history.committed_index({*history.commits(())})
+    term = history.term_at(fence.last_index) or history.term_at(committed) or 0
+    if committed >= fence.last_index and term < fence.last_term:
+        raise NotConfirmed(
+            f"{folder.path} has diverged from the new cluster, so it is unknown which of its"
+            " acknowledged records that lacks. Save whole streams with `cute log export DIR"
+            " --stream NAME`; see docs/runbooks/majority-gone.md#if-the-folders-have-diverged"
+        )
 
 
 def read_fence(path: str) -> Succession:
@@ -117,10 +136,12 @@ def rejoin(
         write_applied(recovered)
         recovered.stream_files.sync()
         unshared = _count_unshared_records(recovered, fence, files)
-    if unshared and save is not None:
+    if save is not None or not discards:
         with StoppedFolder.open(path, files) as stopped:
-            save(stopped, unshared)
-    elif unshared and not discards:
+            check_not_diverged(stopped, fence)
+            if unshared and save is not None:
+                save(stopped, unshared)
+    if unshared and save is None and not discards:
         counts = ", ".join(_describe_counts(unshared, recovered.machine.streams))
         raise NotConfirmed(
             f"{path} has records that are missing from the new cluster: {counts}. Save them with "

@@ -64,6 +64,8 @@ class KnownHistory:
         marks = CommitMarks.decode(MarkFile(folder.files, f"{folder.path}/{COMMITS_NAME}").read())
         for mark in marks.own, *map(marks.mark_of, disk_ids):
             yield Commit(mark.raft_index, mark.term)
+        if folder.mark is not None and folder.mark.fence:
+            return  # a refused `rejoin` has written the uncommitted batches too
         for name in filter(str.isdecimal, folder.list_inside(folder.streams_folder)):
             yield from self._applied_commits(int(name))
 

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.config import ReplicaConfig
+from cute_logger.replication.engine.recovery.fenced_folder import rejoin
+from cute_logger.replication.engine.recovery.forced_recovery import NotConfirmed, force
 from cute_logger.replication.engine.recovery.startup import open_folder
 from cute_logger.replication.errors import NoLeader, NotLeader, OutcomeUnknown
 from cute_logger.replication.streams.inspection.comparison import compare
@@ -17,7 +19,9 @@ from cute_logger.replication.streams.inspection.survey import checkpointed_state
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from cute_logger.storage.wal.wal import Wal
+from support.command import cute_here
 from support.replicas import FAST, Cluster, MakeCluster, append_of
+from support.waiting import until
 
 from .test_forced_recovery import look_at
 
@@ -172,3 +176,60 @@ async def test_uncommitted_entries_are_no_divergence(
     if not has_log:
         drop_log(best)
     assert compared(cluster.folder_of(deposed), best) == ([best.name], {})
+
+
+async def recover_and_fence(cluster: Cluster, survivor: str, fenced: str) -> str:
+    """Recover from one stopped node, let that fence another, and return the latter's folder."""
+    old = look_at(cluster, survivor).cluster_id or ""
+    force(str(cluster.folder_of(survivor)), survivor, {survivor: cluster.addresses[survivor]}, old)
+    await cluster.start(survivor, fenced)
+    await until(lambda: cluster.running[fenced].status.fenced_by, "a fence")
+    await cluster.stop()
+    return str(cluster.folder_of(fenced))
+
+
+@pytest.mark.parametrize("crashes", [False, True], ids=["checkpoint", "mark"])
+async def test_rejoin_does_not_save_a_part_of_a_diverged_folder(
+    make_cluster: MakeCluster, tmp_path: Path, crashes: bool
+) -> None:
+    cluster = await make_cluster(timing=FAST)
+    intact = await roll_back(cluster, 20, crashes=crashes)
+    await hold_elections(cluster)
+    await append(cluster, b"third", 2)
+    await cluster.stop()
+    shutil.rmtree(cluster.folder_of("n1"))
+    intact.rename(cluster.folder_of("n1"))
+    folder, saved = await recover_and_fence(cluster, "n2", "n1"), tmp_path / "saved"
+    for command in (
+        ("recover", "rejoin", folder, "--save", str(saved)),
+        ("log", "export", folder, "--stream", "s", "--unshared"),
+    ):
+        refused = await cute_here(*command)
+        assert (refused.code, "has diverged" in refused.stderr) == (1, True)
+    assert not saved.exists()
+    exported = await cute_here("log", "export", folder, "--stream", "s")
+    assert exported.stdout.count(b"second") == 20
+    assert (await cute_here("recover", "rejoin", folder, "--discard")).code == 0
+
+
+async def test_uncommitted_entries_are_no_divergence_after_a_refused_rejoin(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster = await make_cluster(timing=FAST)
+    await append(cluster, b"first", 3)
+    leader = await cluster.leader()
+    others = [name for name in cluster.addresses if name != leader.id]
+    await cluster.stop(*others)
+    for _ in range(6):
+        with pytest.raises((OutcomeUnknown, NoLeader, NotLeader)):
+            await leader.writes.append(append_of(b"never acknowledged"), timeout_s=0.01)
+    await end(cluster, crashes=True)
+    await cluster.start(*others)
+    await append(cluster, b"second", 1)
+    await cluster.stop()
+    best = shutil.copytree(cluster.folder_of(others[0]), cluster.folder_of("best"))
+    folder = await recover_and_fence(cluster, others[0], leader.id)
+    with pytest.raises(NotConfirmed, match="missing from the new cluster"):
+        rejoin(folder)
+    assert compared(Path(folder), best) == (["best"], {})
+    assert (await cute_here("recover", "rejoin", folder, "--save", f"{tmp_path}/saved")).code == 0
