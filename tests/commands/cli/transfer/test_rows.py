@@ -100,6 +100,7 @@ def test_invalid_input_fails_before_the_first_row_is_output(
         ("id\tsum,EUR\tnote\nc1\t1,5\n", {"id": "c1", "sum,EUR": "1,5"}),
         ("Orders\n\nid\ttotal, EUR\nc1\t12,50\n", {"id": "c1", "total, EUR": "12,50"}),
         ("id,a\tb\n1,x\n", {"id": "1", "a\tb": "x"}),
+        ("id\t,name,n\n1\t,pear\t,2\n", {"id\t": "1\t", "name": "pear\t", "n": "2"}),
         ("a,b,c;d\n1,2\n", {"a": "1", "b": "2"}),
         ("sep=;\nid;total, EUR\nc1;12,50\n", {"id": "c1", "total, EUR": "12,50"}),
     ],
@@ -114,6 +115,7 @@ def test_rows_decide_between_the_separators_of_a_header(tmp_path: Path, saved, f
         ("id;total, EUR\nc1;12,50\n", ";", {"id": "c1", "total, EUR": "12,50"}),
         ("id,tags;kind\nx,a;b\n", ",", {"id": "x", "tags;kind": "a;b"}),
         ("id,\tname\n1,\tpear\n", ",", {"id": "1", "\tname": "\tpear"}),
+        ("id\t,name\n1\t,pear\n", ",", {"id\t": "1\t", "name": "pear"}),
         ("id,a|b|c\n1,x|y|z\n", ",", {"id": "1", "a|b|c": "x|y|z"}),
         ("Orders\n\nid;total, EUR\nc1;12,50\n", ";", {"id": "c1", "total, EUR": "12,50"}),
     ],
@@ -208,6 +210,14 @@ def test_joined_files_load_as_one(tmp_path, capsys, header, row, as_records, enc
 )
 def test_byte_order_mark_begins_a_file_only_before_a_row(tmp_path: Path, saved, rows) -> None:
     assert [*map(json.loads, rows_in(tmp_path, saved.encode(), header_line=1))] == rows
+
+
+def test_file_without_a_header_keeps_the_rows_that_equal_its_first(tmp_path: Path) -> None:
+    saved = b"GET,home,ok\nPUT,cart,ok\nGET,home,ok\n"
+    with pytest.raises(click.ClickException, match="line 3 repeats the header, but can also be"):
+        rows_in(tmp_path, saved)
+    assert len(rows_in(tmp_path, (b"method,page,result\n" + saved) * 2)) == 6
+    assert len(rows_in(tmp_path, b"name,size\nname,20\n" * 2)) == 2
 
 
 @pytest.mark.parametrize(
