@@ -19,12 +19,13 @@ from ..numbers import Number
 FORMAT = 1
 MARK_BYTES_MAX = 4096
 OVERRULED_MAX = 16
+TERM_RUNS_MAX = 16
 RENEWAL_SEPARATOR = "+"
 
 _Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=64)]
 
 
-class Succession(msgspec.Struct, frozen=True):
+class Succession(msgspec.Struct, frozen=True, omit_defaults=True):
     """A record that a cluster was replaced by a new one, created from one node's data."""
 
     old_cluster_id: _Name
@@ -35,6 +36,18 @@ class Succession(msgspec.Struct, frozen=True):
     last_index: Number
     """Raft index of the last entry that both clusters have."""
     last_term: Number
+    term_runs: Annotated[
+        tuple[tuple[Number, Number], ...], msgspec.Meta(max_length=TERM_RUNS_MAX)
+    ] = ()
+    """The first Raft index and the term of the newest runs of shared entries, oldest first.
+
+    From feature level 11 on.
+    """
+
+    def term_at(self, index: int) -> int | None:
+        """Return the term of an entry up to `last_index` in the new cluster; None if unknown."""
+        runs = (*self.term_runs, (self.last_index, self.last_term))
+        return next((term for first, term in reversed(runs) if first <= index), None)
 
     def shares(self, index: int, term: int) -> bool:
         """Return whether the new cluster has the old one's entry with this Raft index and term."""

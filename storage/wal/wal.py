@@ -184,6 +184,11 @@ class Wal:
         """The term of entry `last_index`."""
         return self._runs.last_term
 
+    @property
+    def term_runs(self) -> tuple[tuple[int, int], ...]:
+        """The first Raft index and the term of each run of entries, oldest first."""
+        return self._runs.runs()
+
     def term_at(self, index: int) -> int:
         """Return the term of an entry, from the one before `first_index` to `last_index`.
 

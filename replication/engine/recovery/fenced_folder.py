@@ -62,13 +62,14 @@ def fence_of(folder: StoppedFolder) -> Succession:
 def check_not_diverged(folder: StoppedFolder, fence: Succession) -> None:
     """Raise NotConfirmed if the folder's commits show that `fence.shares` is wrong about it.
 
-    That is so if the folder has committed an older term's entry in place of the last shared one.
+    That is so if it takes a committed entry for shared, and the new cluster has another term there.
     Blocks; raises StorageError, OSError.
     """
     history = KnownHistory(folder, survey(folder))
     committed = history.committed_index({*history.commits(())})
-    term = history.term_at(fence.last_index) or history.term_at(committed) or 0
-    if committed >= fence.last_index and term < fence.last_term:
+    index = min(committed, fence.last_index)
+    term = history.term_at(index) or history.term_at(committed) or 0
+    if index and fence.shares(index, term) and fence.term_at(index) not in (None, term):
         raise NotConfirmed(
             f"{folder.path} has diverged from the new cluster, so it is unknown which of its"
             " acknowledged records that lacks. Save whole streams with `cute log export DIR"

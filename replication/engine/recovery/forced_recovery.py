@@ -26,7 +26,7 @@ from ....storage.errors import StorageError
 from ....storage.filesystem import OS_FILES, FileSystem, replace_atomically
 from ....storage.folder import checkpoint
 from ....storage.folder.data_folder import NODE_NAME
-from ....storage.folder.node_mark import Succession
+from ....storage.folder.node_mark import TERM_RUNS_MAX, Succession
 from ....storage.inspection.stopped_folder import StoppedFolder
 from ... import levels
 from ...config import Address, ReplicaConfig
@@ -268,7 +268,9 @@ def _bootstrap(recovered: Recovered, members: Config, done: Recovery) -> None:
     members = with_former_voters(members, machine.members if dials_former_voters else None)
     known_disk_id = disk_id_known_to(machine.members or Config(()), folder)
     origin = folder.node_id, known_disk_id, done.last_index, done.last_term
-    succession = Succession(done.old_cluster_id or "", done.new_cluster_id, *origin)
+    has_runs = machine.feature_level >= levels.SHARED_TERMS
+    runs = recovered.wal.term_runs[-TERM_RUNS_MAX:] if has_runs else ()
+    succession = Succession(done.old_cluster_id or "", done.new_cluster_id, *origin, runs)
     machine.apply_membership(index, with_succession(members, succession if done.fences else None))
     machine.cluster_id = done.new_cluster_id
     # Clients keep using ids that the old cluster issued: these must not be issued again.

@@ -189,13 +189,14 @@ async def recover_and_fence(cluster: Cluster, survivor: str, fenced: str) -> str
 
 
 @pytest.mark.parametrize("crashes", [False, True], ids=["checkpoint", "mark"])
+@pytest.mark.parametrize("count", [2, 40], ids=["shorter", "longer"])
 async def test_rejoin_does_not_save_a_part_of_a_diverged_folder(
-    make_cluster: MakeCluster, tmp_path: Path, crashes: bool
+    make_cluster: MakeCluster, tmp_path: Path, crashes: bool, count: int
 ) -> None:
     cluster = await make_cluster(timing=FAST)
     intact = await roll_back(cluster, 20, crashes=crashes)
     await hold_elections(cluster)
-    await append(cluster, b"third", 2)
+    await append(cluster, b"third", count)
     await cluster.stop()
     shutil.rmtree(cluster.folder_of("n1"))
     intact.rename(cluster.folder_of("n1"))
@@ -210,6 +211,17 @@ async def test_rejoin_does_not_save_a_part_of_a_diverged_folder(
     exported = await cute_here("log", "export", folder, "--stream", "s")
     assert exported.stdout.count(b"second") == 20
     assert (await cute_here("recover", "rejoin", folder, "--discard")).code == 0
+
+
+async def test_folder_that_has_missed_elections_rejoins(make_cluster: MakeCluster) -> None:
+    cluster = await make_cluster(timing=FAST)
+    await append(cluster, b"first", 3)
+    await cluster.stop()
+    for _ in range(3):
+        await cluster.start("n2", "n3")
+        await append(cluster, b"second", 2)
+        await cluster.stop()
+    assert not rejoin(await recover_and_fence(cluster, "n2", "n1")).discarded
 
 
 async def test_uncommitted_entries_are_no_divergence_after_a_refused_rejoin(
