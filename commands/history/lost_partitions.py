@@ -13,6 +13,7 @@ from cute_logger.client.errors import OffsetTrimmed
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.partitions import first_partition
 
+from ..admin.state_streams import is_compacted
 from .catalog import Commit
 from .selection import generation_changes, last_restore_time
 from .source import last_record
@@ -53,10 +54,15 @@ async def find_omission(
     """Return why history may not show all lost records, and what to do; None if it does."""
     if (needed := max(heads, default=-1) + 1) > len(partitions):
         verb, found = ("alter", len(partitions)) if partitions else ("create", "no such stream")
+        advice = f"Run `cute stream {verb} {stream} --partitions {needed}`, and then {COPY_ADVICE}"
+        if any(is_compacted(p) and p.log_start_offset < p.high_watermark for p in partitions):
+            advice = (
+                "A compacted stream with records gets no partitions, so import into a new topic,"
+                f" with --generation {heads[needed - 1].generation} instead of --lost"
+            )
         return (
             f"history has records of {stream}@{needed - 1}, so expected {needed} partitions, got"
-            f" {found}. Run `cute stream {verb} {stream} --partitions {needed}`, and then"
-            f" {COPY_ADVICE}"
+            f" {found}. {advice}"
         )
     for number, head in heads.items():
         if await _has_diverged(client, partitions[number], head):

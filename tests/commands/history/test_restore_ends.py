@@ -337,3 +337,21 @@ async def test_topic_that_was_given_fewer_partitions_is_refused_only_for_that_lo
     await site.copy("--new-generation")
     await import_lost(site)
     assert await stored(site) == "a=1 c=lost"
+
+
+async def test_compacted_stream_that_lacks_a_partition_gets_advice_that_works(site: Site) -> None:
+    await put(site, "keep=x")
+    await back_up(site)
+    await site.copy()
+    await recreate_as_topic(site)
+    await put(site, "a=lost")
+    await put(site, "b=lost", partition=1)
+    await site.copy("--new-generation")
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    told = await refusal(site)
+    assert "stream alter" not in told
+    assert "--generation 2" in told
+    await site.log.create_stream("replay", COMPACTED, partitions=2)
+    await site.cute("import", "replay", site.path / "stream=logs", "--generation=2")
+    assert [await stored(site, f"replay@{number}") for number in (0, 1)] == ["a=lost", "b=lost"]
