@@ -15,7 +15,7 @@ import click
 import msgspec
 
 from cute_logger.client.async_client import AsyncClient
-from cute_logger.client.errors import UnknownStream
+from cute_logger.client.errors import Forbidden, UnknownStream
 from cute_logger.client.internal import require_latest_state
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.partitions import first_partition, topic_name
@@ -216,10 +216,14 @@ async def _require_compared(
     if not heads:
         return
     await require_latest_state(client)
-    partitions = []
-    with suppress(UnknownStream):
-        partitions = await describe_partitions(client, source)
-    if omission := await find_omission(client, source, partitions, heads):
+    try:
+        partitions = []
+        with suppress(UnknownStream):
+            partitions = await describe_partitions(client, source)
+        omission = await find_omission(client, source, partitions, heads)
+    except Forbidden:
+        omission = f"only a token that can read {source} can tell whether history shows all losses"
+    if omission:
         if not wanted.skips_missing:
             raise HistoryError(f"{omission}. --skip-gaps imports only the known losses")
         _warn(omission)

@@ -355,3 +355,30 @@ async def test_compacted_stream_that_lacks_a_partition_gets_advice_that_works(si
     await site.log.create_stream("replay", COMPACTED, partitions=2)
     await site.cute("import", "replay", site.path / "stream=logs", "--generation=2")
     assert [await stored(site, f"replay@{number}") for number in (0, 1)] == ["a=lost", "b=lost"]
+
+
+async def test_token_for_another_stream_imports_the_known_losses_of_a_topic(
+    tmp_path: Path,
+) -> None:
+    root = tmp_path / "root"
+    root.write_text("r" * 32)
+    async with running(
+        node_config(tmp_path, root_token_file=str(root)), tmp_path, "r" * 32
+    ) as site:
+        await site.log.create_stream("logs", partitions=2)
+        await site.log.create_stream("replay", partitions=2)
+        await put(site, "keep=x", partition=1)
+        await back_up(site)
+        await put(site, "a=lost")
+        await site.copy()
+        rights = "--role=write", "--streams=replay", "--groups="
+        token = await site.cute("token", "create", "writer", *rights)
+        await restore_stream(site)
+        await site.copy("--new-generation")
+        site.variables["CUTE_TOKEN"] = token.stdout.decode().strip()
+        words = "import", "replay", site.path / "stream=logs", "--lost"
+        told = (await site.cute(*words, code=1)).stderr
+        assert "a token that can read logs" in told
+        assert "--skip-gaps" in told
+        await site.cute(*words, "--skip-gaps")
+        assert await stored(site, "replay@0") == "a=lost"
