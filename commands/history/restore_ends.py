@@ -122,7 +122,8 @@ class RestoreEnds:
         chain, current = self._chains[number], self._partitions[number].id
         successor = next(each for each in chain if each.generation > lost.generation)
         began = next(each.start for each in chain if each.stream_id == lost.stream_id)
-        is_same_log = doubts[number].start > began
+        is_first_log = lost.generation == chain[0].generation  # no backup is of an earlier one
+        is_same_log = doubts[number].start > began or (is_first_log and number in self._given)
         is_replaced = stream_number(current) != stream_number(lost.stream_id)
         if _cluster_of(lost.stream_id) not in map(_cluster_of, (successor.stream_id, current)):
             if self._recoveries is None:
@@ -131,7 +132,8 @@ class RestoreEnds:
                 return end
             is_replaced = True
         if is_replaced:
-            self._narrow_to_first_entry(doubts, self._is_direct_successor(number, lost))
+            is_direct = self._is_direct_successor(number, lost)
+            is_same_log |= self._narrow_to_first_entry(doubts, is_direct) and is_first_log
         return RestoreEnd(doubts, "records", is_same_log)
 
     def _copied_until(self, number: int, losing: int, lost: Commit) -> int:
@@ -182,10 +184,11 @@ class RestoreEnds:
             and not any(each in between for each in self._deleted[number])
         )
 
-    def _narrow_to_first_entry(self, doubts: dict[int, range], is_direct: bool) -> None:
+    def _narrow_to_first_entry(self, doubts: dict[int, range], is_direct: bool) -> bool:
         """Narrow the doubts of a stream that was restored by itself, or created again.
 
         Only its first entry can be a restore's. It is one if it has a record of the earlier stream.
+        Return whether it is.
         """
         index = min((each.raft_index for each in self._firsts.values()), default=0)
         is_restore = is_direct and any(
@@ -198,6 +201,7 @@ class RestoreEnds:
                 start = max(start, first.offsets.stop) if is_restore else start
                 stop = first.following
             doubts[number] = range(start, max(start, stop))
+        return is_restore
 
 
 async def _first_entry(client: AsyncClient, info: StreamInfo) -> _FirstEntry | None:

@@ -382,3 +382,20 @@ async def test_token_for_another_stream_imports_the_known_losses_of_a_topic(
         assert "--skip-gaps" in told
         await site.cute(*words, "--skip-gaps")
         assert await stored(site, "replay@0") == "a=lost"
+
+
+@pytest.mark.parametrize("end", ["given", "shown by another partition"])
+async def test_restored_stream_keeps_the_backups_later_value(site: Site, end: str) -> None:
+    if end != "given":
+        await recreate_as_topic(site)
+        await put(site, "keep=x", partition=1)
+    await put(site, "a=1")
+    await site.copy("--group=gone")
+    await site.cute("group", "rm", "gone")
+    await put(site, "a=2")
+    await compact(site, "a=2")
+    await back_up(site)
+    await restore_stream(site)
+    assert (await site.copy("--new-generation"))["generation"] == 2
+    await import_lost(site, *["--restored-end=2"] * (end == "given"))
+    assert await stored(site) == "a=2"
