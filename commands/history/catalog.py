@@ -117,8 +117,8 @@ class Commit(msgspec.Struct, frozen=True):
     was_compacted: bool = False
     """True if the stream had compaction at this or an earlier commit."""
     late_at: int | None = None
-    """The first offset, up to this commit, where compaction may have dropped a tombstone before it
-    was copied.
+    """The start of the newest commit, up to this one, from which compaction may have dropped a
+    tombstone before it was copied. Releases before 0.18.0 record only the first such commit.
     """
 
     @property

@@ -323,16 +323,19 @@ async def _fill_and_commit(
 
 
 async def _with_facts_for_replay(source: Source, head: Commit | None, commit: Commit) -> Commit:
-    was_compacted, late_at = is_compacted(source.info), None
+    catalog, was_compacted, late_at = source.catalog, is_compacted(source.info), None
     if head is not None and commit.start:
         was_compacted, late_at = was_compacted or head.was_compacted, head.late_at
-        if late_at is None and commit.has_holes:
+        if late_at is not None and late_at >= commit.start:  # a new generation replaces that copy
+            kept = await asyncio.to_thread(catalog.generation_commits, head, commit.start - 1)
+            late_at = kept[0].late_at if kept and kept[0].start < commit.start else None
+        if commit.has_holes:
             info = await source.cluster.stream(source.partition)  # as it is after the reads
             if not has_tombstones(info, commit.stream_id, commit.start):
-                is_late = await asyncio.to_thread(source.catalog.is_late, head, info.config)
-                late_at = commit.start if is_late else None
+                is_late = await asyncio.to_thread(catalog.is_late, head, info.config)
+                late_at = commit.start if is_late else late_at
     return replace(
-        await asyncio.to_thread(source.catalog.with_summaries, commit, head),
+        await asyncio.to_thread(catalog.with_summaries, commit, head),
         indexes=await source.cluster.indexes(source.name),
         was_compacted=was_compacted,
         late_at=late_at,

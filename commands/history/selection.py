@@ -201,7 +201,7 @@ def _check_complete(
                     problems[gap] = None
                 else:
                     warn(gap)
-        if commit.late_at is not None and commit.has_holes and start < offsets.stop:
+        if commit.late_at == commit.start and commit.has_holes and start < offsets.stop:
             late = (
                 f"the history of {catalog.name} may lack tombstones, so deleted keys may return:"
                 f" its copy from offset {commit.late_at} on came later than delete.retention.ms"

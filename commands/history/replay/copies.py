@@ -98,20 +98,18 @@ class Copies:
                         if oldest
                         else (await self._cluster.stream(name)).last_timestamp
                     )
-            await self._find_late_copy(partition, bounds)
+            await self._find_late_copies(partition, bounds)
         return self._use(Copy(partition, start, bounds.index))
 
-    async def _find_late_copy(self, partition: Partition, bounds: Page | None) -> None:
-        """Note where a late copy first lacks a record. `bounds` is None for a deleted stream."""
+    async def _find_late_copies(self, partition: Partition, bounds: Page | None) -> None:
+        """Note where each late copy first lacks a record. `bounds` is None for a deleted stream."""
         if partition.last is None or partition.last.late_at is None:
             return
-        offset = await run(partition.first_compacted, partition.last.late_at)
-        if offset is None:
-            return
-        is_retained = bounds is not None and offset >= bounds.log_start_offset
-        if bounds and is_retained and await self._first_removed(bounds, offset) != offset:
-            return  # a restore has brought it back, or has ended before it
-        partition.late_copy = await run(partition.late_copy_at, offset)
+        for offset in await run(partition.late_offsets):
+            is_retained = bounds is not None and offset >= bounds.log_start_offset
+            if bounds and is_retained and await self._first_removed(bounds, offset) != offset:
+                continue  # a restore has brought it back, or has ended before it
+            partition.late_copies.append(await run(partition.late_copy_at, offset))
 
     async def _first_removed(self, bounds: Page, start: int) -> int | None:
         """Return the first offset from `start` on that compaction has removed from the nodes."""
@@ -137,7 +135,7 @@ class Copies:
                 await run(partition.join_deleted, gap.through)
                 if not partition.end:
                     return None
-                await self._find_late_copy(partition, None)
+                await self._find_late_copies(partition, None)
                 copy = Copy(partition, partition.end, gap.at)
             await run(copy.partition.former_records, copy.log_start, gap.at)
         return self._use(copy)
@@ -166,8 +164,7 @@ class Copies:
         try:
             await run_briefly(self._catalog(name).marker, _OPTIONAL_S)
             copy = await self.join(bounds, refreshes=True)
-            if copy.partition.late_copy is None:
-                await self._find_overdue_copy(copy, bounds)
+            await self._find_overdue_copy(copy, bounds)
         except UnknownStream:
             raise
         except Refused as error:  # a read of retained records works without the location
@@ -191,7 +188,7 @@ class Copies:
         if is_proven and not await run(copy.partition.catalog.is_late, last, info.config):
             return
         if (offset := await self._first_removed(bounds, start)) is not None:
-            copy.partition.late_copy = await run(copy.partition.late_copy_at, offset)
+            copy.partition.late_copies.append(await run(copy.partition.late_copy_at, offset))
 
     def warn_of_tombstones(self, name: str, reason: str) -> None:
         self.warn(

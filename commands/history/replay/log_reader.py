@@ -288,21 +288,17 @@ class LogReader:
 def _late_copies(
     partitions: Sequence[tuple[str, Partition]], page: LogPage, options: LogOptions
 ) -> list[LogGap]:
-    """Return a gap for each partition that may lack a tombstone in the range of the nodes' page.
+    """Return a gap for each copy that may lack a tombstone in the range of the nodes' page.
 
     The tombstone's Raft index is unknown, so that of the last record before it stands in.
     """
     low, high = (page.next, page.until) if options.order == "desc" else (page.after, page.next)
-    gaps = {}
+    times, gaps = time_range(*options.times), {}
     for name, partition in partitions:
-        late = partition.late_copy
-        if (
-            late
-            and low <= max(late.index, 1) <= high
-            and late.is_within(time_range(*options.times))
-        ):
-            at = late.index + 1
-            gaps[name] = LogGap(name, partition.stream_id, at, at, "compacted", late.describe(name))
+        for late in partition.late_copies:
+            if low <= max(late.index, 1) <= high and late.is_within(times):
+                at, detail = late.index + 1, late.describe(name)
+                gaps[name, at] = LogGap(name, partition.stream_id, at, at, "compacted", detail)
     return [*gaps.values()]
 
 

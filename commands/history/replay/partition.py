@@ -101,8 +101,8 @@ class Partition:
 
         Beyond its log start offset, a restore may have lost some of the others.
         """
-        self.late_copy: LateCopy | None = None
-        """The place from which the copy may lack tombstones."""
+        self.late_copies: list[LateCopy] = []
+        """The places from which the copy may lack tombstones, ascending."""
         self.checked_at = -inf
         """Monotonic time of the last check that the copy keeps up with compaction."""
         self._chain = Chain(catalog, prefetcher)
@@ -195,9 +195,23 @@ class Partition:
             self.former = found if first and end <= log_start else None
             return found
 
-    def first_compacted(self, start: int) -> int | None:
-        """Return the first offset from `start` on that compaction had removed before its copy."""
-        rest = range(start, self.end)
+    def late_offsets(self) -> list[int]:
+        """Return the first offset that each late copy lacks, ascending."""
+        found: list[int] = []
+        start, end = self.last.late_at if self.last else None, self.end
+        with self._lock:
+            while start is not None and start < end:
+                commit = self._chain.commit_at(start)
+                # Releases before 0.18.0 keep the offset in generations that replace its commit.
+                offsets = range(start, commit.end) if commit.start == start else range(0)
+                if (offset := self._first_compacted(offsets)) is not None:
+                    found.insert(0, offset)
+                end = start
+                start = self._chain.commit_at(end - 1).late_at
+        return found
+
+    def _first_compacted(self, rest: range) -> int | None:
+        """Return the first of these offsets that compaction had removed before its copy."""
         while rest:
             step = self.read(rest)
             if step.hole is None:

@@ -98,13 +98,14 @@ class StreamPages:
     def _before_late_copy(self, page: Page, start: int, options: ReadOptions) -> Page:
         """End a page where a tombstone may be missing. Raises Gap if it starts there."""
         copy = self._copies.known(page.stream_id)
-        late = copy.partition.late_copy if copy else None
-        if late is None or not late.is_within(time_range(options.from_time, options.to_time)):
+        if copy is None:
             return page
-        is_down = options.order == "desc"
+        is_down, times = options.order == "desc", time_range(options.from_time, options.to_time)
         offsets = range(page.next_offset, start) if is_down else range(start, page.next_offset)
-        if late.offset not in offsets:
+        met = [c for c in copy.partition.late_copies if c.offset in offsets and c.is_within(times)]
+        if not met:
             return page
+        late = met[-1 if is_down else 0]
         end = late.offset + is_down
         if end == start:
             facts = {

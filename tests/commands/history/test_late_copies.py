@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
@@ -123,3 +123,87 @@ async def test_import_fails_if_history_has_missed_a_tombstone(
         await site.cute(*words, "--to", OLD_MS)
         assert "deleted keys may return" in (await site.cute(*words, "--skip-gaps")).stderr
         assert (await log.get("replay", "k")).value == b"erased"
+
+
+@pytest.fixture
+async def eager(start_node: Callable, tmp_path: Path) -> AsyncIterator[Site]:
+    """A trimmed stream whose compaction drops tombstones at once."""
+    url = (await start_node(compaction_period=30)).config.http_url
+    async with AsyncClient(url) as log:
+        site = Site(log, url, tmp_path / "history")
+        times = {"max.compaction.lag.ms": 30, "delete.retention.ms": 1}
+        await log.create_stream("logs", {"cleanup.policy": "compact,delete", **times})
+        await site.append("first")
+        await site.copy()
+        await log.trim("logs", 1)
+        yield site
+
+
+async def miss_tombstone(site: Site, key: str) -> int:
+    """Copy a value of `key`, and have its tombstone dropped. Return the value's offset."""
+    offset = (await site.log.produce("logs", "erased", key=key)).first_offset
+    await site.log.produce("logs", "v", key=f"before {key}")  # the next copy compares it
+    await site.copy()
+    for group in await site.log.groups():
+        await site.log.delete_group(group.name)  # tombstones would wait for it
+    await site.log.produce("logs", [Record("v", f"after {key}"), Record(None, key)])
+
+    async def is_dropped() -> bool:
+        await site.log.produce("logs", "v", key="other")  # for another pass
+        return key.encode() not in [record.key for record in await site.log.read("logs", 1)]
+
+    await until(is_dropped, "the compaction")
+    return offset
+
+
+async def replace_values(site: Site) -> None:
+    """Have compaction remove some values, and no tombstone."""
+    await site.log.produce("logs", [Record(value, "b") for value in "1234"])
+
+    async def is_compacted() -> bool:
+        await site.log.produce("logs", "v", key="other")  # for another pass
+        return b"3" not in [record.value for record in await site.log.read("logs", 1)]
+
+    await until(is_compacted, "the compaction")
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+async def test_replay_after_one_late_copy_fails_at_the_next(eager: Site, is_copied: bool) -> None:
+    offsets = []
+    for key in "ab":
+        after = (await eager.log.read_log_page("logs", consistency="linearizable")).index
+        offsets.append(await miss_tombstone(eager, key))
+        if key == "a" or is_copied:
+            await eager.copy()
+    await eager.log.trim("logs", offsets[1] + 1)
+    async with AsyncHistoryClient(eager.path, eager.server) as replay:
+        for offset in offsets:
+            with pytest.raises(Gap, match=f"removed its offset {offset + 3},"):
+                await replay.read("logs", offset)
+        with pytest.raises(Gap, match=f"removed its offset {offsets[1] + 3},"):
+            await replay.read_log("logs", after)
+
+
+async def test_import_after_a_late_copy_needs_no_option(eager: Site) -> None:
+    await miss_tombstone(eager, "a")
+    start = (await eager.copy())["end"]
+    await replace_values(eager)
+    await eager.copy()
+    await eager.cute("import", "replay", eager.path / "stream=logs", "--create", "--from", start)
+    assert (await eager.log.get("replay", "b")).value == b"4"
+
+
+async def test_restore_to_before_a_late_copy_leaves_no_gap(eager: Site, tmp_path: Path) -> None:
+    await eager.log.produce("logs", "v", key="kept")
+    await eager.copy()
+    await eager.cute("backup", "create", tmp_path / "backups")
+    await miss_tombstone(eager, "a")
+    await eager.copy()
+    await eager.log.delete_stream("logs")
+    await eager.cute("backup", "restore-stream", tmp_path / "backups", "logs")
+    await eager.copy("--new-generation")
+    await replace_values(eager)
+    await eager.copy()
+    async with AsyncHistoryClient(eager.path, eager.server, strict=True) as replay:
+        assert [each.value for each in await replay.read("logs")][:3] == [b"first", b"v", b"4"]
+    await eager.cute("import", "replay", eager.path / "stream=logs", "--create", "--generation=2")
