@@ -337,3 +337,65 @@ async def test_topic_that_was_given_fewer_partitions_is_refused_only_for_that_lo
     await site.copy("--new-generation")
     await import_lost(site)
     assert await stored(site) == "a=1 c=lost"
+
+
+async def test_compacted_stream_that_lacks_a_partition_gets_advice_that_works(site: Site) -> None:
+    await put(site, "keep=x")
+    await back_up(site)
+    await site.copy()
+    await recreate_as_topic(site)
+    await put(site, "a=lost")
+    await put(site, "b=lost", partition=1)
+    await site.copy("--new-generation")
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    told = await refusal(site)
+    assert "stream alter" not in told
+    assert "--generation 2" in told
+    await site.log.create_stream("replay", COMPACTED, partitions=2)
+    await site.cute("import", "replay", site.path / "stream=logs", "--generation=2")
+    assert [await stored(site, f"replay@{number}") for number in (0, 1)] == ["a=lost", "b=lost"]
+
+
+async def test_token_for_another_stream_imports_the_known_losses_of_a_topic(
+    tmp_path: Path,
+) -> None:
+    root = tmp_path / "root"
+    root.write_text("r" * 32)
+    async with running(
+        node_config(tmp_path, root_token_file=str(root)), tmp_path, "r" * 32
+    ) as site:
+        await site.log.create_stream("logs", partitions=2)
+        await site.log.create_stream("replay", partitions=2)
+        await put(site, "keep=x", partition=1)
+        await back_up(site)
+        await put(site, "a=lost")
+        await site.copy()
+        rights = "--role=write", "--streams=replay", "--groups="
+        token = await site.cute("token", "create", "writer", *rights)
+        await restore_stream(site)
+        await site.copy("--new-generation")
+        site.variables["CUTE_TOKEN"] = token.stdout.decode().strip()
+        words = "import", "replay", site.path / "stream=logs", "--lost"
+        told = (await site.cute(*words, code=1)).stderr
+        assert "a token that can read logs" in told
+        assert "--skip-gaps" in told
+        await site.cute(*words, "--skip-gaps")
+        assert await stored(site, "replay@0") == "a=lost"
+
+
+@pytest.mark.parametrize("end", ["given", "shown by another partition"])
+async def test_restored_stream_keeps_the_backups_later_value(site: Site, end: str) -> None:
+    if end != "given":
+        await recreate_as_topic(site)
+        await put(site, "keep=x", partition=1)
+    await put(site, "a=1")
+    await site.copy("--group=gone")
+    await site.cute("group", "rm", "gone")
+    await put(site, "a=2")
+    await compact(site, "a=2")
+    await back_up(site)
+    await restore_stream(site)
+    assert (await site.copy("--new-generation"))["generation"] == 2
+    await import_lost(site, *["--restored-end=2"] * (end == "given"))
+    assert await stored(site) == "a=2"
