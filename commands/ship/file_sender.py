@@ -311,8 +311,7 @@ class FileSender(ResumingSender):
                 since = max(rotated.written_at, time.time() - FORGET_S)
             else:  # of files that begin alike, a later one may have been found
                 since = min(rotated.written_at, position.written_at)
-            name = os.fsdecode(position.name)
-            for file in neighbours.named_like(rotated, name, max(since, position.since)):
+            for file in neighbours.named_like(rotated, position, max(since, position.since)):
                 if self._files.setdefault(file.key, file) is not file:
                     file.close()
 

@@ -37,7 +37,8 @@ _ROTATIONS: Final = [
 """The parts that rotation adds to a name: app.log.1.gz, app.log-20260131, app-2026-01-31.log."""
 _STAMP: Final = re.compile(r"(?=(?:(?<![._-])[._-]+\d|(?<!\d)\d{6})[\d._:TZ-]*(\.[a-z]+|)$)")
 """Each place from which a name has only numbers or a date, and then its extension."""
-_LEADING_STAMP: Final = re.compile(r"^\d[\d._:TZ-]*[._-]")
+_LEADING_STAMP: Final = re.compile(r"\d[\d._:TZ-]*[._-]")
+_ANY_DATE: Final = re.compile(r"\d{8}|(?<!\d)(?:20\d\d[._-]\d\d|\d\d[._-]\d\d[._-]20\d\d)")
 
 
 class FileChanged(Exception):
@@ -70,15 +71,20 @@ def are_related(name: str, other: str) -> bool:
 
 @lru_cache(maxsize=1 << 15)
 def namesakes(name: str) -> frozenset[str]:
-    """Return the logs after which a file may be named: app.log for app-1.log.gz or app.log.bak.
+    """Return the logs whose rotation may have this name, as app.log for app-1.log.gz.
 
-    Unlike `origins`, these prove nothing without equal content: app-2.log may be another log.
+    The name must be that of a gzip file or add a date, since app-2.log may well be another log.
+    Unlike `origins`, these prove nothing without equal content.
     """
     plain = name.removesuffix(".gz")
-    names = {plain, os.path.splitext(plain)[0], _LEADING_STAMP.sub("", plain)}
-    for stamp in _STAMP.finditer(plain):
-        stem, extension = plain[: stamp.start()], stamp[1]
-        names |= {stem + extension, stem + (extension or ".log")}
+    splits = [
+        (plain[: stamp.start()] + extension, plain[stamp.start() :])
+        for stamp in _STAMP.finditer(plain)
+        for extension in (stamp[1], stamp[1] or ".log")
+    ]
+    if stamp := _LEADING_STAMP.match(plain):
+        splits.append((plain[stamp.end() :], stamp[0]))
+    names = {plain, *(log for log, added in splits if plain != name or _ANY_DATE.search(added))}
     return frozenset(names - {name})
 
 

@@ -63,9 +63,10 @@ class Neighbours:
     ) -> LogFile | None:
         """Return the longest finished copy of a position's file.
 
-        `successor` has replaced that file and begins alike; a copy then needs lines that it lacks.
+        `successor` has replaced that file and begins alike. It may be an edited form, so only a
+        gzip file that is named after the log, and has other lines, shows a rotation.
         """
-        if position.offset >= DISTINCT_BYTES:
+        if position.offset >= DISTINCT_BYTES and not successor:
             alike = self._by_head.get(position.heads[DISTINCT_HEADS - 1], [])
         else:
             alike = self._named_after(os.path.basename(os.fsdecode(position.path)))
@@ -73,24 +74,29 @@ class Neighbours:
             file
             for file in alike
             if _holds(file, position)
-            and not (successor and file.is_prefix_of(successor))
+            and (not successor or (file.is_gzip and not file.is_prefix_of(successor)))
             and not any(_holds(file, each) for each in self._positions.in_inode(file.inode))
             and not file.has_writer(writers)
         ]
         return max(copies, key=LogFile.length, default=None)
 
-    def named_like(self, rotated: LogFile, name: str, since: float) -> list[LogFile]:
-        """Return the unsent generations of the log `name` that are named like `rotated`.
+    def named_like(self, rotated: LogFile, position: Position, since: float) -> list[LogFile]:
+        """Return the unsent generations of a position's log that are named like `rotated`.
 
-        Files that were last written before `since` are left out.
+        Files that were last written before `since` are left out. A short app-1.log.gz is too little
+        evidence that app-2.log is a generation as well.
         """
+        name = os.fsdecode(position.name)
         stem = os.path.splitext(os.path.basename(name))[0]
         shape = _shape(rotated.basename, stem)
-        own = [each for each in self._positions.by_id.values() if each.name == os.fsencode(name)]
+        is_weak = position.offset < DISTINCT_BYTES and bool(namesakes(rotated.basename))
+        own = [each for each in self._positions.by_id.values() if each.name == position.name]
         found = []
         for path in sorted(self._paths.values()):
             is_other = rotated.listed.path not in (path, path.removesuffix(".gz"))
             if not is_other or _shape(os.path.basename(path), stem) != shape:
+                continue
+            if is_weak and not namesakes(os.path.basename(path)):
                 continue
             file = self._read(path, since)
             with suppress(OSError):

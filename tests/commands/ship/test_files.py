@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gzip
 import itertools
 import json
 import os
@@ -55,6 +56,11 @@ def ship(log: Client, *patterns: str, host: str = "web-1") -> int:
     with closing(sender(log, *patterns, host=host)) as once:
         once.run()
     return once.counts["stored"]
+
+
+def short_log_names(method: str) -> str:
+    """Return a form of names for a short log's rotations. Its plain copy needs a date."""
+    return "app__2026-01-1{}.log" if method == "copytruncate" else "app-{}.log"
 
 
 @pytest.fixture
@@ -219,12 +225,13 @@ def test_a_run_that_dies_among_unnamed_rotations_is_resumed(
 @pytest.mark.parametrize("method", ROTATIONS)
 @pytest.mark.parametrize("banner", [["started"], BANNER], ids=["short", "long"])
 def test_unnamed_rotations_that_begin_alike_are_all_sent(log, method, banner) -> None:
+    name = "app-{}.log" if banner is BANNER else short_log_names(method)
     written = write(APP, [*banner])
     ship(log)
     for number, count in enumerate([5, 40, 1]):
         written += write(APP, banner if number else [])
         written += write(APP, numbered(len(written), count))
-        rotate_to(APP, f"app-{number}.log", method)
+        rotate_to(APP, name.format(number), method)
         time.sleep(0.02)
     ship(log)
     ship(log)
@@ -234,9 +241,10 @@ def test_unnamed_rotations_that_begin_alike_are_all_sent(log, method, banner) ->
 @pytest.mark.parametrize("method", ROTATIONS)
 @pytest.mark.parametrize("pattern", ["app.log", "*"])
 def test_a_short_log_is_continued_in_a_copy_that_is_named_after_it(log, method, pattern) -> None:
-    names = ["app-1.log", "app__2026-01-31_00-00-00.log", "app20260131.log", "20260131-app.log"]
+    dated = ["app__2026-01-31_00-00-00.log", "app20260131.log", "20260131-app.log"]
+    dated += ["app-01-31-2026", "app.log-2026-01"]
     written: list[str] = []
-    for number, name in enumerate([*names, "app-01-31-2026", "app.log.bak"]):
+    for number, name in enumerate([*dated, short_log_names(method).format(1)]):
         (path := Path(f"{number}/app.log")).parent.mkdir()
         written += write(path, numbered(len(written), 1))
         ship(log, f"{number}/{pattern}")
@@ -256,7 +264,7 @@ def test_a_short_log_that_is_followed_through_its_rotation_is_sent_once(
         written = write(APP, numbered(0, 3))
         follower.send_round()
         written += write(APP, numbered(3, 2))
-        rotate_to(APP, "app-1.log", method, follower.send_round)
+        rotate_to(APP, short_log_names(method).format(1), method, follower.send_round)
     ship(log, "app*")
     assert messages(log) == written
 
@@ -273,10 +281,54 @@ def test_a_new_generation_that_begins_alike_does_not_hide_the_copy(log, banner) 
     assert (messages(log), ship(log)) == (written, 0)
 
 
+@pytest.mark.parametrize("form", ["app-{}.log", "{}-app.log", "app-202601{}.log", "app.log-{}"])
+def test_other_logs_are_not_sent_when_a_short_one_is_truncated(log, form) -> None:
+    write(APP, ["started"])
+    ship(log)
+    write(Path(form.format(2)), ["started", "private"])
+    write(Path(form.format(3)), ["private"])
+    APP.write_text("mine\n")
+    ship(log)
+    assert messages(log) == ["started", "mine"]
+
+
+def test_a_short_gzip_does_not_make_other_logs_its_later_generations(log) -> None:
+    written = write(APP, ["started"])
+    ship(log)
+    written += write(APP, ["mine"])
+    rotate_to(APP, "app-1.log", "gzip")
+    write(Path("app-3.log"), ["private"])
+    ship(log)
+    assert (messages(log), ship(log)) == (written, 0)
+
+
+def test_a_new_log_that_begins_like_a_deleted_short_one_is_sent_whole(log) -> None:
+    written = write(APP, ["started"])
+    ship(log, "app*")
+    written += write(Path("app-2.log"), ["started", "second"])
+    APP.unlink()
+    ship(log, "app*")
+    assert messages(log) == written
+
+
+@pytest.mark.parametrize("backup", ["keep.txt", "keep.gz", "app.log.bak", "app-01-31-2026.log"])
+@pytest.mark.parametrize("count", [2, 40])
+def test_a_line_that_is_edited_out_is_not_sent_from_a_backup(log, backup, count) -> None:
+    written = write(APP, numbered(0, count))
+    ship(log)
+    write(APP, ["secret", "fine"])
+    data = APP.read_bytes()
+    Path(backup).write_bytes(gzip.compress(data) if backup.endswith(".gz") else data)
+    written += write(Path("edited"), [*written, "fine"])[count:]
+    os.rename("edited", APP)
+    ship(log)
+    assert messages(log) == written
+
+
 def test_a_file_that_is_rewritten_beside_its_backup_is_continued(log) -> None:
     written = write(APP, numbered(0, 2))
     ship(log)
-    shutil.copy(APP, "app.log.bak")
+    Path("app-1.log.gz").write_bytes(gzip.compress(APP.read_bytes()))
     written += write(shutil.copy(APP, Path("new")), numbered(2, 1))
     os.rename("new", APP)
     ship(log)

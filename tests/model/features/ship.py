@@ -50,7 +50,8 @@ async def ship_file(run: Run) -> None:
             value = json.dumps(line, ensure_ascii=False, separators=(",", ":")).encode()
             contents.append(Content(None, value, (("level", "ERROR"),), seconds * 1000))
         if is_rotated and choose([False, True]):
-            rotate_to(path, "earlier" if sent_bytes >= 1024 else "app-1.log", choose(ROTATIONS))
+            name = "earlier" if sent_bytes >= 1024 else "app__2026-01-31.log"
+            rotate_to(path, name, choose(ROTATIONS))
         elif is_rotated:
             rotate(path, choose([False, True]), choose([False, True]))
         await run.cute("ship", partition.name, path, *options)
@@ -158,5 +159,6 @@ async def ship_unseen_rotations(run: Run) -> None:
             positions = await _appended(run, kept)
             run.model.write([*each_to(kept, positions), *each_to(partition, contents)])
             contents = []
-        rotate_to(path, f"app-{generation}.log", method)
+        date = "01-31-2026-" if method == "copytruncate" else ""  # a short plain copy needs one
+        rotate_to(path, f"app-{date}{generation}.log", method)
     await delete(run, kept.name)
