@@ -14,6 +14,7 @@ from cute_logger.testing.cluster import ProcessCluster
 from support.alerts import check_raised, scrape
 from support.command import cute, cute_here
 from support.processes import PATIENT
+from support.waiting import DEADLINE_S
 
 from .test_doctor import finds
 from .test_rolling_upgrade import HOLD, until_level
@@ -40,6 +41,10 @@ async def test_hold_is_a_note_and_raises_no_alert(held: ProcessCluster, tmp_path
     assert note["reason"] in status.stderr
 
     figures = await scrape(held)
+    async with asyncio.timeout(DEADLINE_S):
+        while any('code="catching_up"' in series for series in figures):  # an old report's
+            await asyncio.sleep(0.5)
+            figures = await scrape(held)
     assert any('code="level_held"' in series for series in figures)
     check_raised(tmp_path, set(), figures, figures)
 

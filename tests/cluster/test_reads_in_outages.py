@@ -11,6 +11,7 @@ import pytest
 from cute_logger.client import AsyncClient, NoLeader
 from cute_logger.client.transport.caller import ClusterCaller
 from cute_logger.commands.cli.shared import connect
+from cute_logger.node.requests.reads.freshness import LEVEL_TIMEOUT_S
 from cute_logger.testing import CuteCluster
 from support import command
 from support.command import Finished
@@ -99,7 +100,7 @@ def test_operator_sees_the_state_without_a_majority(
     assert cute(url, "count stock --consistency local").stdout == b"1\n"
     cute_cluster.wait_until(lambda: b"may be old" in cute(url, "cluster status").stdout)
 
-    monkeypatch.setitem(AsyncClient.__init__.__kwdefaults__, "timeout", 1)
+    monkeypatch.setitem(AsyncClient.__init__.__kwdefaults__, "timeout", 2 * LEVEL_TIMEOUT_S)
     refused = cute(url, "read stock")
     assert refused.code != 0
     assert "--consistency local" in refused.stderr
