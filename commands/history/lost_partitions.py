@@ -1,6 +1,7 @@
-"""The check that the copy has compared every partition since a restore.
+"""The checks that the newest losses in history are those of the last restore, and all of them.
 
-History shows a loss only where it has. A partition that the restored topic lacks looks unchanged.
+History shows a loss only where the copy has compared a partition since. One that the restored topic
+lacks looks unchanged.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.partitions import first_partition
 
 from ..admin.state_streams import is_compacted
-from .catalog import Commit
+from .catalog import Commit, HistoryError
 from .selection import generation_changes, last_restore_time
 from .source import last_record
 
@@ -69,6 +70,27 @@ async def find_omission(
             name = first_partition(partitions[number].name) if len(partitions) > 1 else stream
             return f"{name} has lost records since its last copy: {COPY_ADVICE}"
     return None
+
+
+def check_loss_is_recent(
+    stream: str, partitions: Sequence[StreamInfo], chains: Mapping[int, Sequence[Commit]]
+) -> None:
+    """Raise HistoryError if a restore that lost nothing has followed the newest loss.
+
+    Each restore gives a stream a new id. That loss may have been imported before it, which only an
+    import into a compacted stream notices.
+    """
+    if any(map(is_compacted, partitions)):
+        return
+    restores = [pair for chain in chains.values() for pair in generation_changes(chain)]
+    found_in = {new.stream_id for _, new in restores}
+    if found_in and found_in.isdisjoint([None, *(each.id for each in partitions)]):
+        old, _ = max(restores, key=lambda pair: pair[1].copied_at)
+        raise HistoryError(
+            f"the last restore lost no records of {stream} that history has. If you have not"
+            f" imported the losses of an earlier one, run this again with --generation"
+            f" {old.generation}"
+        )
 
 
 async def _has_diverged(client: AsyncClient, info: StreamInfo, head: Commit) -> bool:

@@ -207,8 +207,8 @@ def _by_partition(chains: _Chains) -> dict[int, Sequence[Commit]]:
 async def _require_compared(
     client: AsyncClient, stream: str, chains: _Chains, wanted: Wanted
 ) -> None:
-    """Raise HistoryError if a partition may have lost more than history shows."""
-    from ...history.lost_partitions import find_omission, heads_to_check
+    """Raise HistoryError if a partition may have lost more, or less, than history shows."""
+    from ...history.lost_partitions import check_loss_is_recent, find_omission, heads_to_check
 
     source = _source_of(chains)
     is_target = source == topic_name(stream)
@@ -227,6 +227,8 @@ async def _require_compared(
         if not wanted.skips_missing:
             raise HistoryError(f"{omission}. --skip-gaps imports only the known losses")
         _warn(omission)
+    elif is_target and not wanted.generations:
+        check_loss_is_recent(source, partitions, _by_partition(chains))
 
 
 async def _keep_newer(

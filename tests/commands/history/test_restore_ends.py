@@ -399,3 +399,20 @@ async def test_restored_stream_keeps_the_backups_later_value(site: Site, end: st
     assert (await site.copy("--new-generation"))["generation"] == 2
     await import_lost(site, *["--restored-end=2"] * (end == "given"))
     assert await stored(site) == "a=2"
+
+
+async def test_loss_of_an_earlier_restore_is_imported_only_on_request(site: Site) -> None:
+    await site.log.delete_stream("logs")
+    await site.log.create_stream("logs")
+    await put(site, "keep=x")
+    await back_up(site)
+    await put(site, "a=lost")
+    await site.copy()
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    await back_up(site)
+    async with restored(site) as new:
+        await new.copy("--new-generation")
+        assert "with --generation 1" in await refusal(new)
+        await import_lost(new, "--generation", 1)
+        assert await stored(new) == "keep=x a=lost"
