@@ -104,7 +104,7 @@ async def copy(
     if isinstance(catalog.location, Folder) and len(f"stream={catalog.stream}") > 255:
         raise HistoryError("its folder's name would exceed 255 characters")
     marker = await asyncio.to_thread(catalog.marker)
-    head = await asyncio.to_thread(catalog.head, repairs=True)
+    head = first_head = await asyncio.to_thread(catalog.head, repairs=True)
     if marker.number > (head.number if head else 0):
         if source.continuity.has_progress:
             await asyncio.to_thread(catalog.check_head, marker.number, source.group)
@@ -121,7 +121,7 @@ async def copy(
         draft, reason = await _next_empty_commit(source, head, bounds)
         is_changed = head is not None and (draft.generation, draft.last) != (generation, head.last)
         if (draft.start < stop or is_changed) and (reason is None or may_diverge):
-            commit = await _fill_and_commit(source, head, draft, stop, progress)
+            commit = await _fill_and_commit(source, head, first_head, draft, stop, progress)
             if commit is not None:
                 done.records += sum(file.records for file in commit.files)
                 done.bytes += sum(file.size for file in commit.files)
@@ -277,13 +277,15 @@ def _proven_end(catalog: Catalog, head: Commit, tokens: list[str], least: int) -
 async def _fill_and_commit(
     source: Source,
     head: Commit | None,
+    first_head: Commit | None,
     draft: Commit,
     stop: int,
     progress: Callable[[int, int], None],
 ) -> Commit | None:
     """Fill `draft` with records, at most until `stop` is reached, and commit it.
 
-    Return None if there is nothing to commit, or if another run has committed first.
+    `first_head` was the head when the run began. Return None if there is nothing to commit, or if
+    another run has committed first.
     """
     catalog, end, last = source.catalog, draft.start, draft.last
     await asyncio.to_thread(check_exclusive_writes, catalog.location)
@@ -306,7 +308,7 @@ async def _fill_and_commit(
         files, contents = await asyncio.to_thread(writer.finish)
         now_ms = int(time.time() * 1000)
         commit = replace(draft, end=end, last=last, copied_at=now_ms, files=files, gaps=gaps)
-        commit = await _with_facts_for_replay(source, head, commit)
+        commit = await _with_facts_for_replay(source, head, first_head, commit)
         # This also proves that all pages, which are read by name, are of the same stream.
         proven = (commit, head if is_continued else None)
         await source.record_progress(draft.stream_id, draft.start, draft.number - 1, *proven)
@@ -322,7 +324,9 @@ async def _fill_and_commit(
         return commit if await asyncio.to_thread(catalog.append, commit, contents) else None
 
 
-async def _with_facts_for_replay(source: Source, head: Commit | None, commit: Commit) -> Commit:
+async def _with_facts_for_replay(
+    source: Source, head: Commit | None, first_head: Commit | None, commit: Commit
+) -> Commit:
     catalog, was_compacted, late_at = source.catalog, is_compacted(source.info), None
     if head is not None and commit.start:
         was_compacted, late_at = was_compacted or head.was_compacted, head.late_at
@@ -332,7 +336,8 @@ async def _with_facts_for_replay(source: Source, head: Commit | None, commit: Co
         if commit.has_holes:
             info = await source.cluster.stream(source.partition)  # as it is after the reads
             if not has_tombstones(info, commit.stream_id, commit.start):
-                is_late = await asyncio.to_thread(catalog.is_late, head, info.config)
+                # The run's own commits are recent, however long the records after them have waited.
+                is_late = await asyncio.to_thread(catalog.is_late, first_head or head, info.config)
                 late_at = commit.start if is_late else late_at
     return replace(
         await asyncio.to_thread(catalog.with_summaries, commit, head),

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from cute_logger.client import AsyncClient, Gap, Record
+from cute_logger.commands.history import catalog, copying, source
+from cute_logger.commands.history.parquet import Writer
 from cute_logger.history import AsyncHistoryClient
 from support.waiting import until
 
@@ -207,3 +211,19 @@ async def test_restore_to_before_a_late_copy_leaves_no_gap(eager: Site, tmp_path
     async with AsyncHistoryClient(eager.path, eager.server, strict=True) as replay:
         assert [each.value for each in await replay.read("logs")][:3] == [b"first", b"v", b"4"]
     await eager.cute("import", "replay", eager.path / "stream=logs", "--create", "--generation=2")
+
+
+async def test_each_commit_of_a_late_run_is_late(
+    eager: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await miss_tombstone(eager, "a")
+    await eager.log.alter_stream("logs", {"delete.retention.ms": 600_000})
+    with monkeypatch.context() as patch:
+        later = time.time() + 3600
+        patch.setattr(catalog, "time", SimpleNamespace(time=lambda: later))
+        patch.setattr(copying, "time", SimpleNamespace(time=lambda: later))
+        patch.setattr(Writer, "is_full", True)
+        patch.setitem(source.PAGE, "limit", 1)
+        await eager.copy()
+    words = "import", "replay", eager.path / "stream=logs", "--create"
+    assert "deleted keys may return" in (await eager.cute(*words, code=1)).stderr
