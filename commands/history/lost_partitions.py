@@ -87,8 +87,8 @@ def check_loss_is_recent(
     if found_in and found_in.isdisjoint([None, *(each.id for each in partitions)]):
         old, _ = max(restores, key=lambda pair: pair[1].copied_at)
         raise HistoryError(
-            f"the last restore lost no records of {stream} that history has. If you have not"
-            f" imported the losses of an earlier one, run this again with --generation"
+            f"the newest loss of {stream} in history was found before the last restore. Unless the"
+            " stream already has those records from an import, run this again with --generation"
             f" {old.generation}"
         )
 
