@@ -171,7 +171,7 @@ ROUTES = table(
     row("GET /v1/groups?stream=NAME", rows.refused("`streams`"), rows.only_first("TOPIC@0")),
     row(f"GET {POSITION}/offset", REFUSED, rows.only_first('"offset":0')),
     row(f"PUT {POSITION}/offset", REFUSED, rows.FIRST_COMMITTED, {"offset": 1}, FIRST),
-    row(f"DELETE {POSITION}/offset", REFUSED, rows.NOTHING),
+    row(f"DELETE {POSITION}/offset", REFUSED, rows.changes(offset=[None, 0, 0])),
     row(f"POST {POSITION}/lease", REFUSED, rows.only_first('"lease"'), {"member": "m"}),
     row(f"DELETE {POSITION}/lease", REFUSED, rows.NOTHING, {"member": "m"}, hold_first_lease),
     row(f"GET {POSITION}/jobs", REFUSED, rows.NOTHING),
