@@ -34,6 +34,7 @@ def filled(count: int, entries_max: int = 100_000) -> KeyTable:
 def retained_bytes(make: Callable[[], object]) -> int:
     """Count only the state's and this file's allocations: other threads are traced too."""
     sources = [tracemalloc.Filter(True, path) for path in ("*/replication/state/*", __file__)]
+    make()  # once a test has used a profiler, each function's first call allocates memory for that
     tracemalloc.start()
     try:
         _kept = make()
