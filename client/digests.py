@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from ..common.headers import HeadersView
+from ..common.partitions import is_partition, is_partition_of, public_name, stored_name
 from .errors import InvalidRequest, OffsetTrimmed, UnknownStream
-from .partitions import first_partition, stored_name
 
 if TYPE_CHECKING:
     from .async_client import AsyncClient
@@ -60,8 +60,7 @@ class StreamDigest(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         for name, ranges in self.partitions.items():
-            topic, _, number = name.partition("@")
-            if name != self.stream and not (topic == self.stream and number.isdecimal()):
+            if name != self.stream and not is_partition_of(name, self.stream):
                 raise ValueError(f"{name!r:.100} is not a partition of {self.stream!r:.100}")
             if any(each.start >= each.end for each in ranges):
                 raise ValueError(f"a range of {name} is empty")
@@ -111,7 +110,7 @@ async def create_digest(
     """
     first = await _describe(log, stream)
     partitions = {}
-    names = [stream] if "@" in stream else first.partitions or [stream]
+    names = [stream] if is_partition(stream) else first.partitions or [stream]
     for name in map(stored_name, names):
         info = await _describe(log, name)
         start = info.log_start_offset
@@ -223,7 +222,7 @@ def encode_records(records: Sequence[Record]) -> memoryview:
 
 async def _describe(log: AsyncClient, name: str) -> StreamInfo:
     """Return a partition's current state; later reads on any node are at least as fresh."""
-    await log.read_page(first_partition(name), limit=1, until=0, consistency="linearizable")
+    await log.read_page(public_name(name), limit=1, until=0, consistency="linearizable")
     info = await log.stream(name)
     if "compact" in str(info.config.get("cleanup.policy")):
         raise InvalidRequest(
@@ -286,7 +285,7 @@ async def _hash_ranges(
         return
     left, hasher, last_time = deque(ranges), sha256(), None
     pages = log.read_pages(
-        first_partition(info.name), ranges[0].start, ranges[-1].stop, append_time=True
+        public_name(info.name), ranges[0].start, ranges[-1].stop, append_time=True
     )
     async with aclosing(pages):
         async for page in pages:

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from ..common.partitions import topic_of
 from ..common.type_mismatch import TypeMismatch
 from ..common.where import first_name
 from .host.loggers import get_logger
@@ -29,7 +30,7 @@ class TypeNotes:
         """Log one mismatch for each field of a stream with its partitions, or of a pattern."""
         remedies_first = sorted(mismatches, key=lambda mismatch: mismatch.instead is None)
         for mismatch in remedies_first:
-            key = hash((streams.partition("@")[0], first_name(mismatch.term)))
+            key = hash((topic_of(streams), first_name(mismatch.term)))
             if key in self._warned or len(self._warned) >= _WARNED_MAX:
                 continue
             self._warned.add(key)

@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from .partitions import topic_of
+
 ERROR_CHARS_MAX: Final = 500
 """Maximum length of the error text that a dead letter keeps."""
 DISMISSALS_MAX: Final = 1_000
@@ -40,7 +42,7 @@ class LetterFilter(NamedTuple):
         return (
             ORIGIN in headers
             and self.origin in (None, headers[ORIGIN])
-            and self.topic in (None, headers[ORIGIN].partition("@")[0])
+            and self.topic in (None, topic_of(headers[ORIGIN]))
             and self.group in (None, headers.get(GROUP))
             and (self.error is None or self.error in headers.get(ERROR, ""))
         )

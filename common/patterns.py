@@ -11,6 +11,8 @@ import fnmatch
 import re
 from collections.abc import Callable
 
+from .partitions import EVERY_PARTITION, is_bare, public_name, topic_of
+
 
 class Patterns:
     def __init__(self, text: str) -> None:
@@ -21,21 +23,20 @@ class Patterns:
         """The patterns that contain no wildcard."""
         wild = [
             ("" if each.startswith("_") else "(?!_)")
-            + fnmatch.translate(each if "@" in each else f"{each}@*")
+            + fnmatch.translate(each + EVERY_PARTITION if is_bare(each) else each)
             for each in given
             if "*" in each
         ]
         self._wild = re.compile("|".join(wild) or "(?!)")
 
     def match(self, name: str) -> bool:
-        whole, _, number = name.partition("@")
-        partition = f"{whole}@{number or 0}"
+        whole, partition = topic_of(name), public_name(name)
         return whole in self.names or partition in self.names or bool(self._wild.match(partition))
 
     def may_match(self, prefix: str) -> bool:
         """Return False if no stream whose name begins with `prefix` can match."""
         for pattern in self.text.split(","):
-            head, star, _ = pattern.partition("@")[0].partition("*")
+            head, star, _ = topic_of(pattern).partition("*")
             if head.startswith(prefix) or (star and prefix.startswith(head)):
                 return True
         return False

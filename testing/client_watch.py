@@ -77,13 +77,13 @@ def with_notes(
 def _concerns(call: Call, fault: RequestFault) -> bool:
     """Return whether the call may append to the fault's stream, or commit for its group."""
     # Not at the program's start, which imports this module before it can find the client's.
-    from ..client.partitions import first_partition, stored_name, topic_name
+    from ..common.partitions import public_name, stored_name, topic_of
 
     if not call.writes:
         return False
     match [unquote(part) for part in call.path.split("/")[2:]]:
         case ["streams", stream, "records"]:
-            return fault.stream in (first_partition(stream), topic_name(stream))
+            return fault.stream in (public_name(stream), topic_of(stream))
         case ["groups", group, "streams", _, "offset" | "jobs"]:
             return fault.group == group
         case ["tx"]:

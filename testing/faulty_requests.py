@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 
 from aiohttp import web
 
-from ..client.partitions import first_partition
 from ..client.protocol.wire import BATCHES, LOG, MSGPACK
+from ..common.partitions import public_name, topic_of
 from ..node.http.app import App
 from ..node.http.origin import FORWARDED
 from ..node.http.request import Request
@@ -27,7 +27,6 @@ from ..replication.engine.batcher import OnOutcome, PendingCommand
 from ..replication.engine.engine import Engine
 from ..replication.engine.guards import Verdict
 from ..replication.errors import OutcomeUnknown
-from ..replication.model.partitions import base_stream_name
 from ..replication.model.types import Append
 from ..replication.state.commands import (
     AlterStream,
@@ -83,7 +82,7 @@ class Effects(NamedTuple):
     groups: Sequence[str] = ()
 
     def concern(self, fault: RequestFault) -> bool:
-        names = *map(first_partition, self.streams), *map(base_stream_name, self.streams)
+        names = *map(public_name, self.streams), *map(topic_of, self.streams)
         return fault.group in self.groups or fault.stream in names
 
 
@@ -199,7 +198,7 @@ def _changed_by(command: Command, effects: Effects) -> list[str]:
         case CreateToken() | DeleteToken() | SetTokenMode():
             return ["a token"]
     groups = [GROUP_PREFIX + group for group in effects.groups]
-    return [*effects.streams, *map(base_stream_name, effects.streams), *groups]
+    return [*effects.streams, *map(topic_of, effects.streams), *groups]
 
 
 def _drop(fault: RequestFault, pending: PendingCommand) -> None:

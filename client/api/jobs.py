@@ -7,6 +7,7 @@ import sys
 from time import monotonic
 from typing import Literal
 
+from ...common.partitions import is_partition
 from ..errors import PartitionRequired
 from ..models.groups import GroupPosition
 from ..models.jobs import JobInfo, jobs_from
@@ -110,7 +111,7 @@ class JobCalls(GroupCalls, DeadLetterCalls):
         """Return the topic that a call's arguments mean; None if they name one partition."""
         is_implied = not covers_topic(partition)
         name = checked_stream(stream)
-        if is_implied and "@" in name:
+        if is_implied and is_partition(name):
             return None
         return Topic(self, name, checked_group(group), min_index, is_implied=is_implied)
 

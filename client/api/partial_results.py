@@ -20,12 +20,12 @@ from typing import Any, Literal, TypeAlias
 import msgspec
 
 from ...common.moments import moment_text
+from ...common.partitions import is_partition, public_name, stored_name, topic_of
 from ..errors import CuteError, Gap, OffsetTrimmed, Refused, UnknownStream
 from ..host.loggers import get_logger
 from ..models.conditions import Removal
 from ..models.log import LogPage, log_page_from
 from ..models.streams import Page, StreamInfo, parse_page, stream_info_from
-from ..partitions import first_partition, stored_name
 from ..protocol import wire
 from ..transport.caller import ClusterCaller
 from ..transport.calls.call import Call
@@ -126,7 +126,7 @@ class PartialResults:
         """Return the error for the stream of `asked` that is trimmed up to the latest time."""
         deadline = monotonic() + self._full_timeout
         with suppress(CuteError):
-            if info.partitions or "@" in info.name:
+            if info.partitions or is_partition(info.name):
                 trimmed = (await self._first_log_page(asked, deadline)).trimmed
                 for name in islice(trimmed, 1):
                     latest = await self._get(
@@ -154,12 +154,12 @@ class PartialResults:
 
     async def _other_trimmed(self, asked: str, info: StreamInfo, deadline: float) -> list[str]:
         """Return a topic's other trimmed partitions, which will get no warning of their own."""
-        topic, at, _ = info.name.partition("@")
-        if self._is_strict or not (at or info.partitions) or asked.partition("@")[0] != topic:
+        topic, has_others = topic_of(info.name), is_partition(info.name) or info.partitions
+        if self._is_strict or not has_others or topic_of(asked) != topic:
             return []
         with suppress(CuteError):
             trimmed = (await self._first_log_page(topic, deadline)).trimmed
-            others = {first_partition(name) for name in trimmed if stored_name(name) != info.name}
+            others = {public_name(name) for name in trimmed if stored_name(name) != info.name}
             return sorted(others, key=lambda name: (len(name), name))
         return []
 
@@ -210,7 +210,7 @@ class PartialResults:
         if self._is_strict:
             raise error
         if self._may_warn(asked):
-            self._warned.add(asked.partition("@")[0])
+            self._warned.add(topic_of(asked))
             _log.warning("%s", error.detail)
 
     @property
@@ -218,7 +218,7 @@ class PartialResults:
         return bool(self._warned or self._notices)
 
     def _may_warn(self, asked: str) -> bool:
-        return asked.partition("@")[0] not in self._warned and len(self._warned) < _WARNED_MAX
+        return topic_of(asked) not in self._warned and len(self._warned) < _WARNED_MAX
 
     async def _trim_of(self, stream: str, start: int, deadline: float) -> _Trim | None:
         """Return None if the stream has been deleted, or only compaction has moved its start."""
@@ -270,14 +270,14 @@ class PartialResults:
         if trim.has_history is None:
             trim.has_history = False  # a request that fails is not repeated
             with suppress(Refused):  # the token may not list groups
-                name = first_partition(trim.info.name)
+                name = public_name(trim.info.name)
                 trim.has_history = await self._get(deadline, _has_copy, "groups", stream=name)
         return trim.has_history
 
     async def _first_page(self, info: StreamInfo, deadline: float, **query: int) -> Page:
         await self._caller.lifetime.switch_to_loop()
         decode = partial(parse_page, stream=info.name)
-        path = ("streams", first_partition(info.name), "records")
+        path = ("streams", public_name(info.name), "records")
         return await self._get(deadline, decode, *path, limit=1, **query)
 
     async def _get[T](
@@ -302,7 +302,7 @@ def _has_copy(listing: Any) -> bool:
 
 def _gap_facts(info: StreamInfo) -> dict[str, object]:
     return {
-        "stream": first_partition(info.name) if info.partitions else info.name,
+        "stream": public_name(info.name) if info.partitions else info.name,
         "log_start_offset": info.log_start_offset,
         "high_watermark": info.high_watermark,
     }

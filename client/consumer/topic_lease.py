@@ -17,13 +17,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
+from ...common.partitions import FIRST_SUFFIX
 from ..aio.concurrency import cancel_tasks, for_each, run_together
 from ..api.groups import GroupCalls
 from ..api.topic import Topic
 from ..errors import CuteError, LeaseLost
 from ..host.uptime import earliest_expiry, uptime_s
 from ..models.groups import GroupPosition, Lease
-from ..partitions import FIRST_SUFFIX
 from .held_lease import POLL_S, TTL_MS, HeldLease, Standby, holder_in
 
 TTL_MS_PER_PARTITION = 120

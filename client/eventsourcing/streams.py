@@ -13,11 +13,11 @@ from typing import Final
 
 from eventsourcing.persistence import DataError, ProgrammingError
 
+from ...common.partitions import public_name, stored_name
 from ..api.partial_results import RETENTION
 from ..api.read_options import PAGE_RECORDS
 from ..errors import BeyondHighWatermark, ClientUnusable, CuteError, Forbidden, UnknownStream
 from ..models.streams import StreamInfo
-from ..partitions import first_partition, stored_name
 from ..record import Record
 from ..sync_client import Client
 from .failures import translate_errors
@@ -42,12 +42,12 @@ def prepare_stream(
             info = client.stream(stream)
         except UnknownStream:
             info = client.create_stream(stored_name(stream), config)
-        there = {index.name: index.on for index in client.indexes(first_partition(stream))}
+        there = {index.name: index.on for index in client.indexes(public_name(stream))}
         for name, on in indexes.items():
             if there.get(name) == on:
                 continue
             try:
-                client.create_index(first_partition(stream), name, on)
+                client.create_index(public_name(stream), name, on)
             except Forbidden as refusal:
                 raise ProgrammingError(
                     f"stream {stream} lacks an index, which only an admin may create: start once"
@@ -72,7 +72,7 @@ def records_between(
 ) -> Generator[Record]:
     """Yield the records after position `after`, up to `last` or the stream's present end."""
     pages = client.read_iter(
-        first_partition(stream),
+        public_name(stream),
         after,
         last,
         page_records=min(page_records, PAGE_RECORDS),
@@ -85,8 +85,7 @@ def records_between(
 def last_position(client: Client, stream: str) -> int | None:
     """Return the position of the newest record; None if there is none."""
     return (
-        client.read_page(first_partition(stream), -1, limit=1, consistency=FRESH).high_watermark
-        or None
+        client.read_page(public_name(stream), -1, limit=1, consistency=FRESH).high_watermark or None
     )
 
 
@@ -105,7 +104,7 @@ class Feed:
 
     def __init__(self, client: Client, stream: str, after: int | None) -> None:
         start = max(after or 0, 0)
-        self._records = client.tail(first_partition(stream), start)
+        self._records = client.tail(public_name(stream), start)
         self._is_closed = False
         self._beyond: BeyondHighWatermark | None = None
         """The error to raise if the starting position was beyond the end of the stream. Events
@@ -113,7 +112,7 @@ class Feed:
         """
         if start:
             try:
-                client.read_page(first_partition(stream), start, limit=1, consistency=FRESH)
+                client.read_page(public_name(stream), start, limit=1, consistency=FRESH)
             except BeyondHighWatermark as beyond:
                 self._beyond = beyond
             except CuteError:

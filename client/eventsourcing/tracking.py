@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 
 from eventsourcing.persistence import IntegrityError, Tracking, TrackingRecorder
 
+from ...common.partitions import public_name
 from ..errors import ConditionFailed, UnknownKey
 from ..models.conditions import Unchanged
 from ..models.groups import TxAppend, TxReceipt
-from ..partitions import first_partition
 from ..record import Record
 from ..sync_client import Client
 from .failures import translate_errors
@@ -39,7 +39,7 @@ class CuteTrackingRecorder(TrackingRecorder):
         """Use `tracking_stream`; with `create`, create it and its index where they are missing."""
         self.client = client
         self.tracking_stream = tracking_stream
-        self._tracking_partition = first_partition(tracking_stream)
+        self._tracking_partition = public_name(tracking_stream)
         self._written: dict[str, _TrackingRecord] = {}
         """The last tracking record that this recorder wrote, by application name; cached to avoid a
         read before the next write.

@@ -15,6 +15,7 @@ from time import monotonic
 from typing import Any
 
 from ...common.moments import looks_like_seconds
+from ...common.partitions import order_name
 from ..aio.iterators import each_record
 from ..api.groups import GroupCalls
 from ..api.read_options import to_epoch_ms
@@ -326,7 +327,7 @@ class LogCalls(GroupCalls):
         the rest as in `read_log_pages`.
         """
         patterns = checked_patterns(streams)
-        position = checked_position(f"@{patterns}")
+        position = checked_position(order_name(patterns))
         options = _tail_options(patterns, 0, key, headers, None)
         options = replace(options, min_index=checked_min_index(after), splits_entries=True)
         LogPages(self._followed_pages, options, on_gap)  # checks the arguments

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from math import inf
 
 from ...common.client_names import NAME_CHARS_MAX
+from ...common.partitions import is_global_order, order_name, order_patterns
 from ..protocol.batches import CODECS
 from ..protocol.wire import GROUP_NAME, IDEMPOTENCY_KEY, INDEX_NAME, PATTERN, STREAM_NAME
 
@@ -36,11 +37,11 @@ def checked_position(name: object) -> str:
     """Validate and return the name under which a group's offset is stored: a stream name or, for
     the global order, `@` followed by the sorted stream patterns.
     """
-    if not (isinstance(name, str) and name.startswith("@")):
+    if not (isinstance(name, str) and is_global_order(name)):
         return checked_stream(name)
     if len(name) > 1000:
         raise ValueError("streams: a group's patterns exceed the limit of 1,000 characters")
-    return f"@{checked_patterns(name[1:])}"
+    return order_name(checked_patterns(order_patterns(name)))
 
 
 def checked_group(name: object) -> str:

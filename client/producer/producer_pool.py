@@ -19,6 +19,7 @@ from time import monotonic
 
 import msgspec
 
+from ...common.partitions import stored_name
 from ..errors import (
     IdempotencyConflict,
     OutOfOrderSequence,
@@ -30,7 +31,6 @@ from ..errors import (
 )
 from ..host.forks import current_process_id
 from ..models.streams import Receipt
-from ..partitions import FIRST_SUFFIX
 from ..transport.calls.retry import Attempts, refusal_or_unknown
 from ..transport.links.lifetime import Lifetime
 
@@ -80,10 +80,10 @@ class RegisteredProducer(msgspec.Struct):
         return len(self._sequences) >= STREAMS_MAX
 
     def stamp(self, stream: str) -> Stamp:
-        return (self.id, self.epoch, self._sequences.get(stream.removesuffix(FIRST_SUFFIX), 0))
+        return (self.id, self.epoch, self._sequences.get(stored_name(stream), 0))
 
     def advance(self, stream: str) -> None:
-        stream = stream.removesuffix(FIRST_SUFFIX)  # both names share one sequence
+        stream = stored_name(stream)  # both names share one sequence
         self._sequences[stream] = self._sequences.get(stream, 0) + 1
 
 

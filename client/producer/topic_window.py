@@ -19,10 +19,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from ...common.partitions import public_name
 from ..aio.concurrency import cancel_tasks
 from ..errors import CuteError, OutcomeUnknown
 from ..models.streams import Receipt
-from ..partitions import first_partition
 from ..protocol.batches import RecordRow, packed_size
 from ..transport.calls.retry import Attempts, is_retryable
 from ..transport.routes import Route
@@ -175,7 +175,7 @@ class TopicWindow:
         split = _SplitBatch(batch, [])
         self._split.append(split)
         for name, own in positions.items():
-            window = self._window_of(first_partition(name))
+            window = self._window_of(public_name(name))
             for part in self._parts(rows, own, split.shares):
                 window.submit(part)
 

@@ -13,9 +13,9 @@ import time
 from contextlib import suppress
 
 from ...common.moments import due_header, due_ms
+from ...common.partitions import stored_name
 from ...common.transactions import WINDOW_MS
 from ..api.groups import transaction_call
-from ..partitions import stored_name
 from ..protocol import wire
 from ..record import Record
 from ..transport.calls.call import Call

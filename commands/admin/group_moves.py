@@ -8,11 +8,18 @@ from typing import TYPE_CHECKING
 
 from ...client.errors import BeyondHighWatermark, LeaseLost, UnknownGroup
 from ...client.internal import most_lagging_groups, require_latest_state
-from ...client.partitions import first_partition, stored_name
+from ...common.partitions import (
+    is_bare,
+    is_global_order,
+    is_partition,
+    order_patterns,
+    partition_name,
+    public_name,
+    stored_name,
+    topic_of,
+)
 from ...common.patterns import Patterns
 from ...common.units import count_text
-from ...replication.model.partitions import base_stream_name
-from ...replication.model.patterns import is_global_order
 from .calls import Outcome, advisory, apply_each, map_concurrently
 from .losses import open_jobs_among
 from .selection import partition_names
@@ -143,7 +150,7 @@ async def plan_move_to_time(
 
 async def _partly_covered(client: AsyncClient, names: Collection[str]) -> list[str]:
     """Return the topics of which `names` has some partitions, but not all."""
-    topics = sorted({base_stream_name(name) for name in names if "@" in name} - {""})
+    topics = sorted({topic_of(name) for name in names if is_partition(name)})
     partitions = await map_concurrently(lambda topic: partition_names(client, topic), topics)
     return [topic for topic, own in zip(topics, partitions, strict=True) if {*own} - {*names}]
 
@@ -151,7 +158,7 @@ async def _partly_covered(client: AsyncClient, names: Collection[str]) -> list[s
 async def offset_at(client: AsyncClient, stream: str, timestamp: int) -> int:
     """Return the offset, or on a pattern the Raft index, that makes a group resume at a time."""
     if not is_global_order(stream):
-        return await client.offset_at(first_partition(stream), timestamp)
+        return await client.offset_at(public_name(stream), timestamp)
     if not timestamp:
         return 0
     page = await client.read_log_page(
@@ -211,7 +218,7 @@ async def _pattern_origin(client: AsyncClient, name: str, old: int | None) -> Or
 def _unmoved_patterns(positions: Iterable[str], moved: Collection[str]) -> list[str]:
     partitions = [name for name in moved if not is_global_order(name)]
     staying = [name for name in positions if is_global_order(name) and name not in moved]
-    return [name for name in staying if any(map(Patterns(name[1:]).match, partitions))]
+    return [name for name in staying if any(map(Patterns(order_patterns(name)).match, partitions))]
 
 
 async def apply_move(client: AsyncClient, plan: MovePlan) -> Outcome:
@@ -221,7 +228,7 @@ async def apply_move(client: AsyncClient, plan: MovePlan) -> Outcome:
 
     async def commit(name: str) -> None:
         move = moves[name]
-        partition = first_partition(name)
+        partition = public_name(name)
         await client.commit_offset(
             plan.group, partition, move.offset, stream_id=move.stream_id, metadata=plan.metadata
         )
@@ -243,7 +250,7 @@ async def check_commit(
         if old is not None or is_to_time:
             origin = await _pattern_origin(client, stream, old)
     else:
-        for found in await client.groups(group, stream=first_partition(stream)):
+        for found in await client.groups(group, stream=public_name(stream)):
             positions = _positions_of(found)
         if position := positions.get(stored_name(stream)):
             info = await _bounds_and_settings(client, position)
@@ -260,7 +267,7 @@ async def _bounds_and_settings(client: AsyncClient, position: GroupPosition) -> 
     The description of a first partition names all others, which could use up the byte quota.
     """
     name = stored_name(position.stream)
-    if "@" in name or not (second := await client.streams(f"{name}@1")):
+    if not is_bare(name) or not (second := await client.streams(partition_name(name, 1))):
         return await client.stream(name)
     start, end = position.log_start_offset, position.high_watermark
     return replace(second[0], log_start_offset=start, high_watermark=end)
@@ -271,9 +278,9 @@ async def kafka_conflict(client: AsyncClient, group: str, streams: Iterable[str]
 
     A node refuses each commit beside them; this check keeps a move from being partial.
     """
-    topics = {base_stream_name(name) for name in streams if not is_global_order(name)}
+    topics = {topic_of(name) for name in streams if not is_global_order(name)}
     for topic in sorted(topics):
-        if found := await client.groups(group, stream=first_partition(topic)):
+        if found := await client.groups(group, stream=public_name(topic)):
             return _members_text(found[0], topic)
     return None
 

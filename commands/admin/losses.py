@@ -21,10 +21,15 @@ from ...client.internal import (
     indexes_by_stream,
     most_lagging_groups,
 )
-from ...client.partitions import first_partition, stored_name
+from ...common.partitions import (
+    is_bare,
+    is_global_order,
+    order_patterns,
+    public_name,
+    stored_name,
+    topic_of,
+)
 from ...common.patterns import Patterns
-from ...replication.model.partitions import base_stream_name
-from ...replication.model.patterns import is_global_order
 from .calls import Checks, map_concurrently
 from .state_streams import StateKind, is_compacted, state_kinds
 
@@ -126,7 +131,7 @@ async def find_readers(client: GroupCalls, topics: Collection[str]) -> dict[str,
     async def add_positions() -> None:
         for group in await groups_in_streams(client, [*topics]):
             for position in group.streams:
-                if (topic := base_stream_name(position.stream)) in readers:
+                if (topic := topic_of(position.stream)) in readers:
                     readers[topic][group.name][stored_name(position.stream)] = position
 
     async def add_patterns() -> None:
@@ -136,7 +141,7 @@ async def find_readers(client: GroupCalls, topics: Collection[str]) -> dict[str,
                     readers[topic][group.name][position.stream] = position
 
     async def add_subscribers(topic: str) -> None:
-        for group in await client.groups(stream=first_partition(topic)):
+        for group in await client.groups(stream=public_name(topic)):
             readers[topic].setdefault(group.name, {})
 
     lookups: list[Callable[[], Awaitable[None]]] = [add_positions, add_patterns]
@@ -148,7 +153,7 @@ async def find_readers(client: GroupCalls, topics: Collection[str]) -> dict[str,
 def _topics_on_pattern(position_name: str, topics: Collection[str]) -> list[str]:
     if not is_global_order(position_name):
         return []
-    patterns = map(base_stream_name, position_name[1:].split(","))
+    patterns = map(topic_of, order_patterns(position_name).split(","))
     return [*filter(Patterns(",".join(patterns)).match, topics)]
 
 
@@ -161,7 +166,7 @@ async def find_losses(
     """
     by_topic: _ByTopic = {}
     for removal in removals:
-        by_topic.setdefault(base_stream_name(removal.partition.name), []).append(removal)
+        by_topic.setdefault(topic_of(removal.partition.name), []).append(removal)
     affected = {topic: own for topic, own in by_topic.items() if _count(own)}
     concerned = by_topic if is_deletion else affected
     if concerned:
@@ -210,9 +215,9 @@ def _count(removals: list[Removal]) -> int:
 
 def _names_if_partial(partitions: list[StreamInfo]) -> list[str]:
     first = partitions[0]
-    if "@" not in first.name and len(partitions) >= len(first.partitions):
+    if is_bare(first.name) and len(partitions) >= len(first.partitions):
         return []
-    return [first_partition(each.name) for each in partitions]
+    return [public_name(each.name) for each in partitions]
 
 
 async def _find_states(
@@ -243,13 +248,13 @@ async def _count_letters(
     for letters in counted.streams:
         for source in letters.sources:
             if (origin := stored_name(source.origin)) in partitions:
-                losses[base_stream_name(origin)].elsewhere[letters.stream] += source.open
+                losses[topic_of(origin)].elsewhere[letters.stream] += source.open
 
     async def add(removal: Removal) -> None:
         name = removal.partition.name
         count = min(open_letters.get(name, 0), removal.count_from())
         if count and await _may_reach_open_letter(client, removal):
-            losses[base_stream_name(name)].lost += count
+            losses[topic_of(name)].lost += count
 
     await map_concurrently(add, (each.worst_case for each in chain(*by_topic.values())))
     return losses
@@ -261,7 +266,7 @@ async def _may_reach_open_letter(client: AsyncClient, removal: Removal) -> bool:
 
     if removal.before == removal.partition.high_watermark:
         return True
-    selection = Selection(first_partition(removal.partition.name), until=removal.before)
+    selection = Selection(public_name(removal.partition.name), until=removal.before)
     async with aclosing(dead_letter_pages(client, selection, limit=1)) as pages:
         page = await anext(pages, None)
     return page is not None and (bool(page.letters) or page.next_offset is not None)
@@ -303,9 +308,7 @@ async def _find_group_losses(
 
 
 async def _slowest_readers(client: GroupCalls, partition: str, checks: Checks) -> Readers:
-    groups = await most_lagging_groups(
-        client, BRIEF_POSITIONS, partition=first_partition(partition)
-    )
+    groups = await most_lagging_groups(client, BRIEF_POSITIONS, partition=public_name(partition))
     if sum(len(group.streams) for group in groups) == BRIEF_POSITIONS:
         checks.omit(BEYOND_BRIEF)
     return {
@@ -325,7 +328,7 @@ async def _first_unread(
     elif not patterns:  # the group reads this stream, and has not committed in this partition
         first_unread = 0
     for pattern in patterns:
-        if positions[pattern].lag and Patterns(pattern[1:]).match(name):
+        if positions[pattern].lag and Patterns(order_patterns(pattern)).match(name):
             offset = await offset_after(client, partition, positions[pattern].offset or 0)
             first_unread = min(first_unread, offset)
     return first_unread
@@ -335,7 +338,7 @@ async def offset_after(
     client: AsyncClient, partition: StreamInfo, index: int, within: str | None = None
 ) -> int:
     """Return the offset of the partition's first record after a position in the global order."""
-    name = first_partition(partition.name)
+    name = public_name(partition.name)
     while True:
         page = await client.read_log_page(name, index, within=within, limit=1)
         if page.records:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from ...client.errors import UnknownStream
 from ...client.internal import count_open_letters
-from ...client.partitions import first_partition
+from ...common.partitions import public_name
 from .calls import advisory, map_concurrently
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ async def find_letter_streams(client: AsyncClient, group: str) -> list[str]:
 async def _letter_streams(client: AsyncClient, group: str) -> list[str]:
     async def has_letter(stream: str) -> bool:
         with suppress(UnknownStream):
-            return bool(await client.dead_letters(first_partition(stream), group=group, limit=1))
+            return bool(await client.dead_letters(public_name(stream), group=group, limit=1))
         return False
 
     streams = [each.stream for each in (await count_open_letters(client)).streams[:STREAMS_MAX]]

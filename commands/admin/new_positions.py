@@ -13,10 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ...client.errors import InvalidRequest, LeaseLost, Refused
 from ...client.internal import commit_metadata, remove_position, require_latest_state
-from ...client.partitions import first_partition, stored_name
+from ...common.partitions import is_global_order, order_patterns, public_name, stored_name, topic_of
 from ...common.patterns import Patterns
-from ...replication.model.partitions import base_stream_name
-from ...replication.model.patterns import is_global_order
 from .calls import Outcome, apply_each, map_concurrently
 from .group_moves import (
     MovePlan,
@@ -28,7 +26,7 @@ from .group_moves import (
     plan_move_to_time,
 )
 from .losses import offset_after
-from .selection import public_name
+from .selection import listed_name
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, GroupInfo, GroupPosition, StreamInfo
@@ -77,7 +75,7 @@ class _Positions:
             stored_name(each.stream): each for each in group.streams if each.offset is not None
         }
         self._patterns = {
-            name: Patterns(name[1:]) for name in self._by_name if is_global_order(name)
+            name: Patterns(order_patterns(name)) for name in self._by_name if is_global_order(name)
         }
         self._points: dict[str, _Point] = {}
 
@@ -132,7 +130,7 @@ async def plan_continuation(client: AsyncClient, name: str, target: str) -> Swit
     await require_latest_state(client)
     positions = _Positions(client, await client.group(name))
     await positions.load_points()
-    partitions = await client.streams(target.removeprefix("@"))
+    partitions = await client.streams(order_patterns(target))
     replaced = positions.replaced_by(target, partitions)
     if not replaced:
         raise InvalidRequest(
@@ -147,8 +145,8 @@ async def plan_continuation(client: AsyncClient, name: str, target: str) -> Swit
     if is_global_order(target):
         plan, skipped = await _continue_on_pattern(client, name, target, known, others)
     else:
-        offsets = {public_name(each): each.log_start_offset for each in others}
-        offsets |= {public_name(each.partition): each.offset for each in known}
+        offsets = {listed_name(each): each.log_start_offset for each in others}
+        offsets |= {listed_name(each.partition): each.offset for each in known}
         plan, skipped = await plan_move(client, name, offsets), []
     remainder = await _plan_remainder(client, name, positions, replaced, partitions)
     return Switch(plan, replaced, remainder, skipped)
@@ -164,7 +162,7 @@ async def plan_start_over(client: AsyncClient, name: str, target: str) -> Switch
         return Switch(plan)
     positions = _Positions(client, await client.group(name))
     await positions.load_points()
-    partitions = await client.streams(target.removeprefix("@"))
+    partitions = await client.streams(order_patterns(target))
     replaced = positions.replaced_by(target, partitions)
     await _check_stopped(client, name, replaced, partitions)
     remainder = await _plan_remainder(client, name, positions, replaced, partitions)
@@ -198,7 +196,7 @@ async def remove_replaced(client: AsyncClient, switch: Switch) -> Outcome:
 
     async def remove(stream: str) -> None:
         try:
-            await remove_position(client, name, first_partition(stream))
+            await remove_position(client, name, public_name(stream))
         except Refused as refusal:
             if refusal.code != "method_not_allowed":
                 raise
@@ -238,10 +236,10 @@ def _check_complete(group: str, positions: _Positions, progress: _Progress) -> N
 async def _check_no_gap_in_partition(client: AsyncClient, group: str, progress: _Progress) -> None:
     """Raise InvalidRequest if a pattern's gap is in this partition: an offset would hide it."""
     partition, source = progress.partition, progress.source
-    page = await client.read_log_page(first_partition(partition.name), source.offset or 0, limit=1)
+    page = await client.read_log_page(public_name(partition.name), source.offset or 0, limit=1)
     if page.gaps:
         raise InvalidRequest(
-            f"records of {public_name(partition)} were removed before group {group} read them:"
+            f"records of {listed_name(partition)} were removed before group {group} read them:"
             f" move its position {source.stream} past them first"
         )
 
@@ -255,18 +253,20 @@ async def _plan_remainder(
 ) -> MovePlan | None:
     """Plan commits for the progress of `replaced` outside `covered`, except in empty streams."""
     patterns = {each.stream for each in replaced if is_global_order(each.stream)}
-    left = {each.name: each for name in patterns for each in await client.streams(name[1:])}
-    topics = {base_stream_name(name) for name, each in left.items() if each.high_watermark}
+    left = {
+        each.name: each for name in patterns for each in await client.streams(order_patterns(name))
+    }
+    topics = {topic_of(name) for name, each in left.items() if each.high_watermark}
     for each in covered:
         left.pop(each.name, None)
-    partitions = [each for name, each in left.items() if base_stream_name(name) in topics]
+    partitions = [each for name, each in left.items() if topic_of(name) in topics]
     found = await map_concurrently(partial(positions.lost_without, patterns), partitions)
     kept = [*filter(None, found)]
     for progress in kept:
         _check_no_jobs(group, positions.covering(progress.partition))
         if positions.has_gap(progress.source):
             await _check_no_gap_in_partition(client, group, progress)
-    offsets = {public_name(each.partition): each.offset for each in kept}
+    offsets = {listed_name(each.partition): each.offset for each in kept}
     return await plan_move(client, group, offsets) if offsets else None
 
 
@@ -292,7 +292,7 @@ async def _continue_on_pattern(
     plan = await plan_move(client, group, {target: point.index_done})
     starts = await map_concurrently(lambda partition: point.offset_in(client, partition), others)
     skipped = [
-        public_name(partition)
+        listed_name(partition)
         for partition, start in zip(others, starts, strict=True)
         if start > partition.log_start_offset
     ]
@@ -304,7 +304,7 @@ async def _point_after(client: AsyncClient, progress: _Progress) -> _Point:
     if progress.point is not None:
         return progress.point
     partition = progress.partition
-    low, high = 0, await last_index(client, first_partition(partition.name))
+    low, high = 0, await last_index(client, public_name(partition.name))
     while low < high:
         middle = (low + high) // 2
         if await offset_after(client, partition, middle) < progress.offset:

@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Final
 from ...client.api.dead_letters import PAGE_LETTERS, Selection
 from ...client.errors import UnknownStream
 from ...client.internal import commit_metadata, dead_letter_pages
-from ...client.partitions import first_partition, stored_name
 from ...client.protocol.wire import STREAM_NAME
 from ...common.history_groups import is_history_note
-from ...replication.model.partitions import base_stream_name
+from ...common.partitions import public_name, stored_name, topic_of
 from .calls import Checks, Effort, map_concurrently
 
 if TYPE_CHECKING:
@@ -92,9 +91,9 @@ async def _letters_at(
 async def _add_readers(
     client: AsyncClient, origin: str, owner: str | None, found: OtherGroups
 ) -> None:
-    for group in await client.groups(stream=first_partition(origin)):
+    for group in await client.groups(stream=public_name(origin)):
         if group.name != owner and await _is_receiver(client, group):
-            found.by_topic[base_stream_name(origin)].add(group.name)
+            found.by_topic[topic_of(origin)].add(group.name)
 
 
 async def _is_receiver(client: AsyncClient, group: GroupInfo) -> bool:

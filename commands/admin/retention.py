@@ -7,7 +7,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from ...client.errors import OffsetTrimmed
-from ...client.partitions import first_partition
+from ...common.partitions import public_name
 from ...node.removal_estimates import estimate
 from ...replication.state.settings import POLICY, RETENTION
 from .losses import Removal
@@ -27,7 +27,7 @@ async def estimate_removal(
     """Return the records beyond the limits that `changes` lower; all if they enable compaction."""
 
     async def append_time(offset: int) -> float:
-        name = first_partition(partition.name)
+        name = public_name(partition.name)
         try:
             page = await client.read_page(name, offset, limit=1, append_time=True)
         except OffsetTrimmed:

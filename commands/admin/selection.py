@@ -12,10 +12,17 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from ...client.errors import Forbidden, UnknownStream
 from ...client.internal import require_latest_state
 from ...client.parameters.arguments import checked_patterns, checked_stream
-from ...client.partitions import OFFSET_REASON, partition_required, stored_name
+from ...client.partitions import OFFSET_REASON, partition_required
 from ...client.protocol.wire import PATTERN
+from ...common.partitions import (
+    is_bare,
+    is_partition,
+    partition_name,
+    split_partition,
+    stored_name,
+    topic_of,
+)
 from ...common.patterns import Patterns
-from ...replication.model.partitions import base_stream_name, split_partition
 
 if TYPE_CHECKING:
     from ...client import GroupInfo, GroupPosition, StreamInfo
@@ -29,18 +36,18 @@ Topics: TypeAlias = "dict[str, list[StreamInfo]]"
 def fold_partitions(partitions: Iterable[StreamInfo]) -> Topics:
     topics: Topics = {}
     for partition in sorted(partitions, key=lambda each: split_partition(each.name)):
-        topics.setdefault(base_stream_name(partition.name), []).append(partition)
+        topics.setdefault(topic_of(partition.name), []).append(partition)
     return topics
 
 
 async def partition_names(client: StreamCalls, stream: str) -> list[str]:
     """Return the partitions of a whole stream. Raises UnknownStream; ValueError for a partition."""
-    if "@" in checked_stream(stream):
+    if is_partition(checked_stream(stream)):
         raise ValueError(f"expected a whole stream, got the partition {stream}")
     return [*(await client.stream(stream)).partitions] or [stream]
 
 
-def public_name(partition: StreamInfo) -> str:
+def listed_name(partition: StreamInfo) -> str:
     """Return the name by which users know a listed partition: `NAME@0` for a topic's first."""
     return partition.partitions[0] if partition.partitions else partition.name
 
@@ -52,7 +59,7 @@ async def is_topic(client: StreamCalls, name: str) -> bool:
     right to list streams, return False: the call itself is then refused if it has to be.
     """
     with suppress(Forbidden):
-        return "@" not in name and bool(await client.streams(f"{checked_stream(name)}@1"))
+        return is_bare(name) and bool(await client.streams(partition_name(checked_stream(name), 1)))
     return False
 
 
@@ -88,7 +95,7 @@ async def required_topics(client: StreamCalls, pattern: str) -> Topics:
 
 def named_topics(pattern: str) -> set[str]:
     """Return the streams that a list names in full, whole or by a partition."""
-    return {*map(base_stream_name, Patterns(checked_patterns(pattern)).names)}
+    return {*map(topic_of, Patterns(checked_patterns(pattern)).names)}
 
 
 async def recreated_topics(client: StreamCalls, pattern: str, topics: Topics) -> set[str]:

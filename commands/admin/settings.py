@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from ...client.errors import StreamExists, UnknownStream
 from ...client.internal import require_latest_state
 from ...client.parameters.arguments import checked_stream
+from ...common.partitions import is_bare, topic_of
 from ...node.removal_estimates import removes_more
 from ...node.stream_settings import (
     STREAM_SETTINGS,
@@ -139,8 +140,8 @@ async def check_alteration(client: AsyncClient, name: str, given: StreamConfig) 
 
 
 async def _plan_changes(client: AsyncClient, pattern: str, given: StreamConfig) -> list[StreamPlan]:
-    if "@" in pattern:
-        whole = pattern.partition("@")[0]
+    if not is_bare(pattern):
+        whole = topic_of(pattern)
         raise ValueError(f"{pattern} names partitions, which share their settings: use {whole}")
     requested = _parse(given)
     await require_latest_state(client)

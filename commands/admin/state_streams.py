@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from ...client.internal import indexes_by_stream
-from ...replication.model.partitions import base_stream_name
+from ...common.partitions import topic_of
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, IndexInfo, StreamInfo
@@ -42,7 +42,7 @@ async def find_state_kinds(
     client: AsyncClient, partitions: Sequence[StreamInfo]
 ) -> dict[str, StateKind]:
     """Return the streams that hold state, among those of `partitions`."""
-    others = {base_stream_name(each.name) for each in partitions if not is_compacted(each)}
+    others = {topic_of(each.name) for each in partitions if not is_compacted(each)}
     indexes = await indexes_by_stream(client, sorted(others)) if others else {}
     return state_kinds(partitions, indexes)
 
@@ -54,7 +54,7 @@ def state_kinds(
     kinds: dict[str, StateKind] = {}
     for partition in partitions:
         if is_compacted(partition):
-            kinds[base_stream_name(partition.name)] = "compacted"
+            kinds[topic_of(partition.name)] = "compacted"
         elif eventsourcing_indexes(indexes.get(partition.name, ())):
-            kinds[base_stream_name(partition.name)] = "eventsourcing"
+            kinds[topic_of(partition.name)] = "eventsourcing"
     return kinds

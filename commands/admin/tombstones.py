@@ -8,8 +8,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from ...client.internal import require_latest_state
-from ...client.partitions import first_partition
-from ...replication.model.partitions import base_stream_name
+from ...common.partitions import public_name, topic_of
 from .calls import advisory, map_concurrently
 from .selection import partition_names
 
@@ -28,7 +27,7 @@ async def partitions_with_value(client: AsyncClient, topic: str, key: bytes) -> 
 async def _has_value(client: AsyncClient, partition: str, key: bytes) -> bool:
     # `get` would have one timeout for the whole scan; here each page has its own.
     records = client.read_iter(
-        first_partition(partition),
+        public_name(partition),
         key=key,
         order="desc",
         page_records=1,
@@ -52,12 +51,12 @@ async def tombstone_caveats(
 
     The list ends with `advice` if other partitions may have a value.
     """
-    topic = base_stream_name(partition)
+    topic = topic_of(partition)
     caveats: list[str] = []
     with_value: list[str] = []
 
     async def check(name: str) -> None:
-        if name != first_partition(partition) and await _has_value(client, name, key):
+        if name != public_name(partition) and await _has_value(client, name, key):
             with_value.append(name)
 
     async def check_all() -> bool:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from ...client.errors import BeyondHighWatermark, InvalidRequest
 from ...client.internal import require_latest_state
-from ...client.partitions import OFFSET_REASON, first_partition, partition_required, stored_name
+from ...client.partitions import OFFSET_REASON, partition_required
 from ...common.moments import END_MS, SECONDS_END, looks_like_seconds, moment_text
-from ...replication.model.partitions import base_stream_name
+from ...common.partitions import is_bare, public_name, stored_name, topic_of
 from .calls import Checks, Effort, Outcome, apply_each, map_concurrently
 from .losses import Loss, Removal, find_losses
-from .selection import named_topics, public_name, required_topics
+from .selection import listed_name, named_topics, required_topics
 from .state_streams import STATE_REASONS, StateKind, find_state_kinds
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ async def plan_trim_to_time(
     async def removal_of(partition: StreamInfo) -> Removal:
         if timestamp == END_MS:
             return Removal(partition, partition.high_watermark)
-        offset = await client.offset_at(first_partition(partition.name), timestamp)
+        offset = await client.offset_at(public_name(partition.name), timestamp)
         return Removal(partition, offset)
 
     selected = await map_concurrently(removal_of, chain(*topics.values()))
@@ -74,8 +74,8 @@ async def plan_trim_to_time(
 
 async def _check_unit(client: AsyncClient, removal: Removal, cut_off: int) -> None:
     """Raise InvalidRequest if the last removed record seems old only for a time in seconds."""
-    name = public_name(removal.partition)
-    page = await client.read_page(first_partition(name), removal.before, order="desc", limit=1)
+    name = listed_name(removal.partition)
+    page = await client.read_page(public_name(name), removal.before, order="desc", limit=1)
     for record in page.records:
         if looks_like_seconds(seconds := record.timestamp or 0) and seconds * 1000 >= cut_off:
             raise InvalidRequest(
@@ -111,7 +111,7 @@ async def check_trim(
 async def _removal_below(client: AsyncClient, name: str, before: int) -> Removal:
     await require_latest_state(client)
     partition = await client.stream(stored_name(name))
-    if partition.partitions and "@" not in name:
+    if partition.partitions and is_bare(name):
         raise partition_required(name, len(partition.partitions), OFFSET_REASON)
     if before > partition.high_watermark:
         raise BeyondHighWatermark(f"offset {before} does not exist yet")
@@ -130,7 +130,7 @@ async def _skipped_streams(
         return kinds
     named = named_topics(pattern)
     for removal in selected:
-        topic = base_stream_name(removal.partition.name)
+        topic = topic_of(removal.partition.name)
         is_mutable = not removal.partition.config.get("immutable")
         if topic in kinds and topic in named and is_mutable and removal.count_from():
             raise InvalidRequest(
@@ -147,7 +147,7 @@ async def _plan(
     removals = []
     immutable = set()
     for removal in selected:
-        topic = base_stream_name(removal.partition.name)
+        topic = topic_of(removal.partition.name)
         if topic in skipped:
             continue
         if removal.partition.config.get("immutable"):
@@ -160,13 +160,13 @@ async def _plan(
 
 async def apply_trim(client: AsyncClient, plan: TrimPlan) -> tuple[Outcome, dict[str, int]]:
     """Trim the partitions; also return their log start offsets. A recreated stream is kept."""
-    removals = {public_name(removal.partition): removal for removal in plan.removals}
+    removals = {listed_name(removal.partition): removal for removal in plan.removals}
     starts: dict[str, int] = {}
 
     async def trim(name: str) -> None:
         partition, before, _ = removals[name]
         if before > partition.log_start_offset:
-            starts[name] = await client.trim(first_partition(name), before, stream_id=partition.id)
+            starts[name] = await client.trim(public_name(name), before, stream_id=partition.id)
         else:
             starts[name] = partition.log_start_offset
 

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cute_logger.replication.model.partitions import base_stream_name, partitions_of
+from cute_logger.common.partitions import is_bare, topic_of
+from cute_logger.replication.model.partitions import partitions_of
 from cute_logger.replication.model.patterns import compile_patterns
 from cute_logger.replication.state import settings as policy
 from cute_logger.replication.state.commands import DeleteStream, TrimStream
@@ -34,7 +35,7 @@ def name_matcher(text: str) -> Callable[[str], bool]:
     if not is_pattern(text):
         return text.__eq__
     patterns = compile_patterns(text)
-    return lambda name: "@" not in name and name[0] != "_" and patterns.match(name)
+    return lambda name: is_bare(name) and name[0] != "_" and patterns.match(name)
 
 
 class LastState(NamedTuple):
@@ -195,7 +196,7 @@ def _last_states_after(
             for name in filter(is_wanted, partitions_of(machine.streams, stream.name)):
                 record_state(machine.streams[name], command)
         else:
-            names = filter(is_wanted, (stream.name, base_stream_name(stream.name)))
+            names = filter(is_wanted, (stream.name, topic_of(stream.name)))
             trimmed.extend(name for name in names if name not in trimmed_ms)
 
     machine.before_removal = before_removal

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from cute_logger.replication.model.partitions import base_stream_name
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.state import settings as policy
 from cute_logger.replication.state.idle_streams import due_deletions
 from cute_logger.replication.state.machine import StateMachine
@@ -45,7 +45,7 @@ def removal_warnings(machine: StateMachine) -> list[str]:
         f"{what} {names_text(names)} within a minute of the start. To prevent that, start the nodes"
         " with --retention-period 1h, and change the setting with `cute stream alter`"
         for what, found in rows
-        if (names := {base_stream_name(name) for name in found if not name.startswith("_")})
+        if (names := {topic_of(name) for name in found if not name.startswith("_")})
     ]
 
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.engine.recovery.forced_recovery import EVENTS
-from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.raft.members import Config
 from cute_logger.storage.errors import StorageError
 
@@ -87,7 +87,7 @@ def _describe_cluster(location: BackupLocation, names: list[str]) -> str:
             with closing(load_known_state(location, newest)) as state:
                 members = state.machine.members or Config(())
             nodes = ", ".join(f"{each.id} {each.host}:{each.port}" for each in members.members)
-            streams = sorted({base_stream_name(each) for each in newest.streams if each[0] != "_"})
+            streams = sorted({topic_of(each) for each in newest.streams if each[0] != "_"})
             told = ", ".join(streams[:_STREAMS_TOLD])
             more = f" and {len(streams) - _STREAMS_TOLD} more" if streams[_STREAMS_TOLD:] else ""
             return f"until {time_text(newest.timestamp)}, nodes {nodes}, streams {told}{more}"

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import NamedTuple
 
-from cute_logger.client.partitions import stored_name
+from cute_logger.common.partitions import stored_name
 from cute_logger.replication.state.machine import StateMachine
 
 from .archive import Archive

@@ -14,9 +14,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from typing import NamedTuple
 
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.engine.recovery.forced_recovery import WRITE_BYTES, write_applied
 from cute_logger.replication.engine.recovery.startup import Recovered
-from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.state.groups import GroupTable
 from cute_logger.replication.state.jobs import JobRows
 from cute_logger.replication.state.jobs.letter_marks import LetterMarks
@@ -336,7 +336,7 @@ class BackupRollForward(RestorePlan):
                 for index, definition in stream.indexes.items()
                 if name not in ours or ours[name].indexes.get(index) != definition
             ),
-            _user_stream_names(map(base_stream_name, altered)),
+            _user_stream_names(map(topic_of, altered)),
         )
 
 

@@ -20,9 +20,9 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import CuteError
 from cute_logger.client.internal import require_latest_state
 from cute_logger.client.models.streams import StreamInfo
-from cute_logger.client.partitions import stored_name
 from cute_logger.client.protocol.wire import PATTERN
-from cute_logger.replication.model.partitions import base_stream_name, partitions_of
+from cute_logger.common.partitions import stored_name, topic_of
+from cute_logger.replication.model.partitions import partitions_of
 
 from .archive import Archive
 from .catalog import (
@@ -106,7 +106,7 @@ async def plan_stream_restore(
     found = [
         each
         for each in await client.streams(streams if is_valid else None)
-        if each.name == streams or is_wanted(base_stream_name(each.name))
+        if each.name == streams or is_wanted(topic_of(each.name))
     ]
     plan = StreamPlan(new_name or "*", {each.id for each in found if each.id})
     plan.is_first_partition = given != streams

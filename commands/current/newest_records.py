@@ -16,9 +16,9 @@ from typing import Final, Self, TypeAlias
 import lz4.block  # type: ignore[import-untyped]  # it ships no types
 import msgspec
 
-from cute_logger.client.partitions import topic_name
 from cute_logger.client.record import Record
 from cute_logger.common.headers import from_stored, to_stored
+from cute_logger.common.partitions import topic_of
 from cute_logger.common.units import MiB
 from cute_logger.storage.compaction.newest_offsets import KEY_BYTES_MAX, key_digest
 from cute_logger.storage.errors import StorageError
@@ -155,7 +155,7 @@ class _TopicPrefixes(dict[str, bytes]):
         self._topics: dict[str, bytes] = {}
 
     def __missing__(self, stream: str) -> bytes:
-        self[stream] = self._topics.setdefault(topic_name(stream), b"%d:" % len(self._topics))
+        self[stream] = self._topics.setdefault(topic_of(stream), b"%d:" % len(self._topics))
         return self[stream]
 
 

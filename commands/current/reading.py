@@ -14,9 +14,9 @@ from contextlib import aclosing
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.global_order.pages import in_pieces
-from cute_logger.client.partitions import first_partition
 from cute_logger.client.record import Record
 from cute_logger.client.tail.tail import OnGap
+from cute_logger.common.partitions import public_name
 
 from ..admin.state_streams import is_compacted
 
@@ -60,12 +60,12 @@ class CommitReader:
         """Return the high watermark of each partition that is compacted."""
         listed = await self._client.streams(self._streams)
         return {
-            first_partition(each.name): each.high_watermark for each in listed if is_compacted(each)
+            public_name(each.name): each.high_watermark for each in listed if is_compacted(each)
         }
 
     def _extend_runs(self, records: list[Record]) -> None:
         for record in records:
-            name = first_partition(record.stream)
+            name = public_name(record.stream)
             if self._run_ends.get(name) != record.offset:
                 self._run_starts[name] = record.offset
             self._run_ends[name] = record.offset + 1

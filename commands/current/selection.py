@@ -12,9 +12,9 @@ from typing import Any
 from cute_logger.client.api.record_filter import record_filter
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import caller_of
-from cute_logger.client.partitions import first_partition, topic_name
 from cute_logger.client.record import Record
 from cute_logger.common.moments import ALL_TIMES
+from cute_logger.common.partitions import public_name, topic_of
 
 UNBOUNDED = range(-(2**63), 2**63)
 
@@ -66,7 +66,7 @@ class Selection:
         sources: dict[str, str] = {}
         if field_names_of(wanted):
             # As on a node, a partition without an index uses that of the first.
-            for name in dict.fromkeys(map(first_partition, [topic_name(partition), partition])):
+            for name in dict.fromkeys(map(public_name, [topic_of(partition), partition])):
                 sources |= {each.name: each.on for each in await self._client.indexes(name)}
         report = partial(caller_of(self._client).type_notes.report, self._streams)
         return predicate(wanted, self._filters.get("key"), None, ALL_TIMES, sources, report)

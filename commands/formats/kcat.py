@@ -16,6 +16,7 @@ from cute_logger.client.protocol.wire import json_shape
 from cute_logger.client.record import TIMESTAMP_MAX, Record, known_ms
 from cute_logger.common.headers import to_mapping
 from cute_logger.common.moments import due_header
+from cute_logger.common.partitions import partition_name
 
 KCAT_FIELDS: Final = frozenset({"topic", "partition", "payload"})
 """The field names that identify a message."""
@@ -63,7 +64,7 @@ def parse_kcat_line(line: bytes) -> tuple[Record, bytes, str] | None:
         # The client checks and rewrites a due time, unless an offset marks the record as a copy.
         message.offset if due_header(headers) else None,
     )
-    source = f"{message.topic}@{message.partition}"
+    source = partition_name(message.topic, message.partition)
     # Without `broker`, so that an import can resume from a dump that another broker served.
     exported = json_shape(record) | {"stream": source, "offset": message.offset}
     return record, json.dumps(exported).encode() + b"\n", source

@@ -13,8 +13,8 @@ import msgspec
 
 from cute_logger.client.api.reads import ReadCalls
 from cute_logger.client.errors import CuteError
-from cute_logger.client.partitions import first_partition
 from cute_logger.client.record import Record
+from cute_logger.common.partitions import public_name
 
 
 async def find_log_streams(
@@ -29,7 +29,7 @@ async def _holds_log_lines(client: ReadCalls, stream: str, timeout: float) -> bo
     try:
         # A descending read would warn of the removed records of an emptied partition.
         records = await client.read(
-            first_partition(stream), -1, limit=1, consistency="local", timeout=timeout
+            public_name(stream), -1, limit=1, consistency="local", timeout=timeout
         )
     except CuteError:
         return False

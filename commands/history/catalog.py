@@ -27,6 +27,7 @@ import msgspec
 import xxhash
 
 from cute_logger.common.moments import looks_like_seconds
+from cute_logger.common.partitions import stored_partition
 from cute_logger.storage.errors import StorageError
 
 from ..backup.location import BackupLocation, BrokenDownload, UnreadableFile, read_ahead
@@ -178,7 +179,7 @@ class Catalog:
     @property
     def name(self) -> str:
         """The partition's name in the cluster."""
-        return f"{self.stream}@{self.partition}" if self.partition else self.stream
+        return stored_partition(self.stream, self.partition)
 
     def _path(self, root: str, name: str = "") -> str:
         return f"{root}/{self.stream}/{self.partition}/{name}".rstrip("/")

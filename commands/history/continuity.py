@@ -16,8 +16,7 @@ import xxhash
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import Forbidden, LeaseLost, UnknownStream
 from cute_logger.client.models.groups import GroupPosition, Lease
-from cute_logger.client.partitions import first_partition, stored_name
-from cute_logger.replication.model.partitions import split_partition
+from cute_logger.common.partitions import is_global_order, public_name, split_partition, stored_name
 
 from ..backup.location import BackupLocation, read_ahead
 from .catalog import Catalog, HistoryError
@@ -57,7 +56,7 @@ class Continuity:
         selected: Collection[str],
     ) -> None:
         self._client, self._location, self._group = client, location, group
-        copied = [each for each in positions if each.offset and not each.stream.startswith("@")]
+        copied = [each for each in positions if each.offset and not is_global_order(each.stream)]
         copied.sort(key=lambda each: -(each.committed_at or 0))
         self._own = [each for each in copied if stored_name(each.stream) in selected]
         others = [each for each in copied if stored_name(each.stream) not in selected]
@@ -115,7 +114,7 @@ class Continuity:
         note = Note(1, [])  # the least that an offset above 0 suggests
         with suppress(Forbidden, LeaseLost, UnknownStream):
             lease = await self._client.lease(
-                self._group, first_partition(position.stream), ttl_ms=1, on_gap="skip"
+                self._group, public_name(position.stream), ttl_ms=1, on_gap="skip"
             )
             note = Note.of(lease)
             await self._client.release_lease(lease)

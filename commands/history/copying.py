@@ -21,6 +21,7 @@ from cute_logger.client.errors import Forbidden, SessionLost, UnknownGroup
 from cute_logger.client.internal import set_default_consistency
 from cute_logger.client.models.streams import Page
 from cute_logger.client.record import Record
+from cute_logger.common.partitions import split_partition
 
 from ..admin.state_streams import is_compacted
 from ..backup.location import BackupLocation, Folder
@@ -75,7 +76,7 @@ async def prepare_sources(
     began = (await client.read_log_page(pattern, until=0, consistency="linearizable")).index
     set_default_consistency(client, "local")  # the session includes that page
     infos = {each.name: each for each in await client.streams(pattern)}
-    parts = sorted((name.partition("@")[0], int(name.partition("@")[2] or 0)) for name in infos)
+    parts = sorted(map(split_partition, infos))
     catalogs = [Catalog(location, *each) for each in parts]
     generations: dict[str, int | None] = {}
     positions = []

@@ -12,7 +12,7 @@ from contextlib import suppress
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import OffsetTrimmed
 from cute_logger.client.models.streams import StreamInfo
-from cute_logger.client.partitions import first_partition
+from cute_logger.common.partitions import partition_name, public_name
 
 from ..admin.state_streams import is_compacted
 from .catalog import Commit, HistoryError
@@ -62,12 +62,12 @@ async def find_omission(
                 f" with --generation {heads[needed - 1].generation} instead of --lost"
             )
         return (
-            f"history has records of {stream}@{needed - 1}, so expected {needed} partitions, got"
+            f"history has records of {partition_name(stream, needed - 1)}, so expected {needed} partitions, got"
             f" {found}. {advice}"
         )
     for number, head in heads.items():
         if await _has_diverged(client, partitions[number], head):
-            name = first_partition(partitions[number].name) if len(partitions) > 1 else stream
+            name = public_name(partitions[number].name) if len(partitions) > 1 else stream
             return f"{name} has lost records since its last copy: {COPY_ADVICE}"
     return None
 
@@ -99,6 +99,6 @@ async def _has_diverged(client: AsyncClient, info: StreamInfo, head: Commit) -> 
     if head.last is not None:
         offset = head.last.offset
         with suppress(OffsetTrimmed):
-            page = await client.read_page(first_partition(info.name), offset, until=offset + 1)
+            page = await client.read_page(public_name(info.name), offset, until=offset + 1)
             return any(last_record(each).digest != head.last.digest for each in page.records)
     return False

@@ -16,7 +16,7 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import Forbidden, UnknownStream
 from cute_logger.client.models.log import stream_number
 from cute_logger.client.models.streams import StreamInfo
-from cute_logger.client.partitions import first_partition
+from cute_logger.common.partitions import public_name
 
 from .catalog import Commit
 from .selection import Selection
@@ -98,7 +98,7 @@ class RestoreEnds:
         except Forbidden:
             self._recoveries = None
         for number, info in enumerate(self._partitions):
-            name = first_partition(info.name)
+            name = public_name(info.name)
             page = await client.read_log_page(name, 1, limit=1, max_bytes=1)
             self._deleted[number] = {stream_number(each.stream_id) for each in page.gaps}
             if first := await _first_entry(client, info):
@@ -205,7 +205,7 @@ class RestoreEnds:
 
 
 async def _first_entry(client: AsyncClient, info: StreamInfo) -> _FirstEntry | None:
-    name = first_partition(info.name)
+    name = public_name(info.name)
     oldest = (await client.read_log_page(name, limit=1, max_bytes=1)).records[:1]
     if not oldest:
         return None

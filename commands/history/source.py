@@ -18,9 +18,9 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import LeaseLost, OffsetTrimmed
 from cute_logger.client.internal import caller_of, default_timeout_s
 from cute_logger.client.models.streams import Page, StreamInfo
-from cute_logger.client.partitions import first_partition
 from cute_logger.client.record import Record
 from cute_logger.client.transport.calls.transfer_size import TransferSize
+from cute_logger.common.partitions import public_name
 
 from .catalog import Catalog, Commit, DataFile, LastRecord, MissingFile
 from .cluster import Cluster
@@ -82,7 +82,7 @@ class Source:
     @property
     def partition(self) -> str:
         """The name, and the pattern, by which calls address this partition alone."""
-        return first_partition(self.name)
+        return public_name(self.name)
 
     @property
     def is_system(self) -> bool:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from ...client.aio.concurrency import for_each
 from ...client.async_client import AsyncClient
+from ...common.partitions import is_partition
 from .pages import Filters, OnNote
 
 _LOOKUPS_MAX = 8
@@ -31,7 +32,7 @@ async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str
     The label is the partition's name, or None if `stream` means only one partition.
     """
     names = (await client.stream(stream)).partitions
-    if "@" in stream:
+    if is_partition(stream):
         return [(stream, None)]
     return [(name, name) for name in names] or [(stream, None)]
 

@@ -21,9 +21,9 @@ from cute_logger.client.errors import InvalidRequest, Refused, StreamExists, Unk
 from cute_logger.client.models.conditions import Unchanged
 from cute_logger.client.models.groups import TxAppend
 from cute_logger.client.models.streams import StreamInfo
-from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.client.record import Record
 from cute_logger.client.sync_client import Client
+from cute_logger.common.partitions import public_name, stored_name
 
 from .boots import Boots
 from .files import DISTINCT_HEADS, LogFile, family, namesakes
@@ -74,7 +74,7 @@ class Positions:
     def __init__(self, log: Client, stream: StreamInfo, host: str, suffix: str = "") -> None:
         self._log, self._stream = log, stream
         name = positions_stream(stream.name)
-        self._partition = first_partition(name)
+        self._partition = public_name(name)
         self._host = f"{quote(host, '', errors='replace')}{suffix}/".encode()
         self.by_id: dict[str, Position] = {}
         self.active: dict[str, Position] = {}
@@ -187,7 +187,7 @@ class Positions:
         values = [Record(value, key) for key, value in self.changes.items()]
         appends = [TxAppend(self._partition, values, only_if=unchanged, stream_id=self._ids[1])]
         if records:
-            partition = first_partition(self._stream.name)
+            partition = public_name(self._stream.name)
             appends.append(TxAppend(partition, records, stream_id=self._stream.id))
         receipt = self._log.transact(appends).appends[0]
         if receipt.first_offset == self._last_offset + 1:  # nodes scan from there for each key

@@ -20,11 +20,11 @@ from cute_logger.client.errors import (
 )
 from cute_logger.client.internal import blocking_caller_of
 from cute_logger.client.models.streams import StreamInfo
-from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.client.sync_client import Client
 from cute_logger.client.transport.calls.compression import BodyCompression
 from cute_logger.common.health.status import MEMORY_LIMIT
 from cute_logger.common.log_lines import LOG_STREAM_CONFIG
+from cute_logger.common.partitions import public_name, stored_name
 from cute_logger.common.units import KiB
 from cute_logger.storage.batches.compression import zstd
 
@@ -54,7 +54,7 @@ class Sender:
     def __init__(
         self, log: Client, stream: str, source: Source, *, create: bool, warn: Callable[[str], None]
     ) -> None:
-        self._log, self._stream, self._source = log, first_partition(stream), source
+        self._log, self._stream, self._source = log, public_name(stream), source
         self._creates, self._warn = create, warn
         self._batch = Batch()
         self._outage: str | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from ..partitions import topic_of
 from ..units import count_text
 from .model import Finding
 
@@ -18,7 +19,7 @@ def gap_note(group: str, stream: str) -> Finding:
 
 
 def unread_note(group: str, first_partition: str, partitions: Sequence[str]) -> Finding:
-    topic = first_partition.removesuffix("@0")
+    topic = topic_of(first_partition)
     names = ", ".join(partitions[:_NAMED_MAX])
     if len(partitions) > _NAMED_MAX:
         names += f" and {len(partitions) - _NAMED_MAX} more"

@@ -7,8 +7,7 @@ from collections.abc import Container
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from ...replication.model.partitions import FIRST_SUFFIX
-from ...replication.model.patterns import is_global_order
+from ...common.partitions import is_bare, is_global_order, order_patterns, public_name, stored_name
 from ...replication.model.types import TO_FIRST, UNROUTED, Routing
 from .problems import Problem, invalid
 
@@ -60,10 +59,10 @@ class StreamName(NamedTuple):
 
     @property
     def is_first_partition(self) -> bool:
-        return not self.is_bare and "@" not in self.stored
+        return not self.is_bare and is_bare(self.stored)
 
     def __str__(self) -> str:
-        return self.stored + FIRST_SUFFIX if self.is_first_partition else self.stored
+        return public_name(self.stored) if self.is_first_partition else self.stored
 
 
 def resolve_name(name: str, first_partitions: Container[str] = ()) -> StreamName:
@@ -72,10 +71,9 @@ def resolve_name(name: str, first_partitions: Container[str] = ()) -> StreamName
     `first_partitions` has the entries of the header `Cute-First-Partition`. A bare name means
     `NAME@0` if that is among them, and has its earlier meaning if it is among them itself.
     """
-    if "@" in name:
-        stored = name if is_global_order(name) else name.removesuffix(FIRST_SUFFIX)
-        return StreamName(stored, is_bare=False)
-    if name + FIRST_SUFFIX in first_partitions:
+    if not is_bare(name):
+        return StreamName(stored_name(name), is_bare=False)
+    if public_name(name) in first_partitions:
         return StreamName(name, is_bare=False)
     if name in first_partitions:
         return StreamName(name, is_bare=False, has_earlier_meaning=True, routing=TO_FIRST)
@@ -121,7 +119,7 @@ def checked_position(field: str, name: str, *, writes: bool) -> str:
         return checked_name(field, name, writes=writes)
     if len(name) > ORDER_CHARS_MAX:
         raise invalid(field, f"patterns exceed {ORDER_CHARS_MAX:,} characters")
-    checked_patterns(field, name[1:])
+    checked_patterns(field, order_patterns(name))
     return name
 
 

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from ...common.history_groups import is_history_note
+from ...common.partitions import is_global_order, order_patterns, topic_of
 from ..engine.health.clocks import Clocks
 from ..errors import InvalidRequest, LeaseLost, Refused
-from ..model.partitions import base_stream_name, partitions_of
-from ..model.patterns import compile_patterns, is_global_order
+from ..model.partitions import partitions_of
+from ..model.patterns import compile_patterns
 from ..runtime.steps import in_steps
 from ..state.machine import StateMachine
 from ..state.stream import Stream
@@ -26,7 +27,7 @@ _START_ERROR_MS: Final = 100
 
 
 def _has_kafka_reader(machine: StateMachine, group: str, stream: str) -> bool:
-    kafka, topic = machine.group_metadata.by_group.get(group), base_stream_name(stream)
+    kafka, topic = machine.group_metadata.by_group.get(group), topic_of(stream)
     return kafka is not None and any(each.subscribes_to(topic) for each in kafka.members.values())
 
 
@@ -35,7 +36,7 @@ def move_refusal(machine: StateMachine, group: str, stream: str) -> LeaseLost | 
     if is_global_order(stream) or not _has_kafka_reader(machine, group, stream):
         return None
     return LeaseLost(
-        f"group {group} has a Kafka member that reads {base_stream_name(stream)}, and would"
+        f"group {group} has a Kafka member that reads {topic_of(stream)}, and would"
         " overwrite this offset: stop its consumers first (a killed one counts until its session"
         " ends)"
     )
@@ -55,7 +56,7 @@ def queue_refusal(
     if offset is not None and offset >= queue.read_to and all(each < start for each in queue.open):
         return None
     return LeaseLost(
-        f"the group {group} belongs to workers in {base_stream_name(stream)}, which would repeat"
+        f"the group {group} belongs to workers in {topic_of(stream)}, which would repeat"
         " finished jobs or lose open ones: use another group, or reset this one with `cute group"
         " commit` or `cute group rm`"
     )
@@ -130,7 +131,7 @@ async def subscription_refusal(
 
 def _covers(name: str) -> Callable[[str], bool]:
     """Return the test for the partitions of a position."""
-    return compile_patterns(name[1:]).match if is_global_order(name) else name.__eq__
+    return compile_patterns(order_patterns(name)).match if is_global_order(name) else name.__eq__
 
 
 def _shared_streams(
@@ -191,7 +192,7 @@ def _was_left(
 
 
 def _other_position(group: str, name: str, other: str, stream: str) -> InvalidRequest:
-    target = name if is_global_order(name) else base_stream_name(name)
+    target = name if is_global_order(name) else topic_of(name)
     command = shlex.join(["cute", "group", "commit", group, target])
     return InvalidRequest(
         f"group {group} has processed records of {stream} under its position {other}, and would"

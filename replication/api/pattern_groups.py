@@ -9,8 +9,9 @@ from itertools import takewhile
 from time import thread_time
 from typing import Final, NamedTuple
 
+from ...common.partitions import is_global_order, order_patterns
 from ..errors import NotReady
-from ..model.patterns import compile_patterns, is_global_order
+from ..model.patterns import compile_patterns
 from ..runtime.steps import next_step
 from ..state.positions import Position, PositionTable
 from ..streams.global_order.order import GlobalOrder, LogGap, RecordsRemoved
@@ -79,7 +80,11 @@ class PatternGroups:
                     await next_step()
 
     async def _measure(self, name: str) -> _Measurement:
-        table, order, patterns = self._positions, self._order, compile_patterns(name[1:])
+        table, order, patterns = (
+            self._positions,
+            self._order,
+            compile_patterns(order_patterns(name)),
+        )
         await order.prepare(patterns)
         positions = {
             group: table.find(group, name) or Position() for group in table.groups_in(name)

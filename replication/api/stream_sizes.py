@@ -9,8 +9,9 @@ from typing import Final
 
 from ...common.health.load import heaviest
 from ...common.health.model import StreamUsage
+from ...common.partitions import topic_of
 from ..engine.engine import Engine
-from ..model.partitions import base_stream_name, partitions_of
+from ..model.partitions import partitions_of
 from ..runtime import clock
 from ..state import settings
 from ..state.stream import Stream
@@ -58,7 +59,7 @@ class StreamSizes:
             if number % STEP_STREAMS == 0:
                 largest, growing, unbounded = heaviest(largest), heaviest(growing), _top(unbounded)
                 yield True
-            if name != base_stream_name(name):
+            if name != topic_of(name):
                 continue
             size = sum(streams[each].segments.size_bytes for each in partitions_of(streams, name))
             if not size:  # empty, or deleted since the first step

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 
 import msgspec
 
+from ...common.partitions import is_global_order
 from ..errors import Refused, TransactionUndone
-from ..model.patterns import is_global_order
 from ..model.types import DoneJobs, TransactionReceipt
 from ..state.commands import CommitOffset, Transact
 from ..state.groups import GroupTable

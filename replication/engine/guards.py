@@ -23,9 +23,9 @@ from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
+from ...common.partitions import topic_of
 from ...common.rate_limit import rate_limited
 from ..errors import ConditionFailed, NoLeader, Refused, UnknownStream, unknown_stream
-from ..model.partitions import base_stream_name
 from ..model.types import Append, NoRecord
 from ..state.commands import (
     AddPartitions,
@@ -108,7 +108,7 @@ class AppendCondition(NamedTuple):
 
 def conditions_of(append: Append, part_index: int | None = None) -> list[AppendCondition]:
     is_bare = append.routing is not None
-    name = base_stream_name(append.stream) if is_bare else append.stream
+    name = topic_of(append.stream) if is_bare else append.stream
     return [AppendCondition(name, each, part_index, is_bare) for each in append.conditions]
 
 
@@ -224,7 +224,7 @@ class Guard:
         if isinstance(command, AppendBatch):
             return self._check_pending_append((number, 0), command)
         if isinstance(command, DeleteStream | AddPartitions | PublishRestore):
-            is_watched = any(base_stream_name(name) == command.name for name in self.watches)
+            is_watched = any(topic_of(name) == command.name for name in self.watches)
             return Verdict.WAIT if is_watched else Verdict.HOLDS
         if isinstance(command, EndTransaction):
             staged = self._machine.open_transactions.staged_writes(command.producer[0])
@@ -326,7 +326,7 @@ class SameStream:
         if stream.identity != self._stream_id:
             detail = f"stream {self._name}: expected id {self._stream_id}, got {stream.identity}"
             return UnknownStream(detail, stream=self._name)
-        topic = base_stream_name(self._name)
+        topic = topic_of(self._name)
         for _, command in ahead:
             if isinstance(command, DeleteStream | PublishRestore) and command.name == topic:
                 return Verdict.WAIT
@@ -338,7 +338,7 @@ AnyGuard: TypeAlias = Guard | UnlessDuplicate | SameStream
 
 def condition_failed(stream: str, offset: int, part_index: int | None) -> Refused:
     detail = f"the condition conflicts with the record at offset {offset}"
-    if stream == base_stream_name(stream):
+    if stream == topic_of(stream):
         return _with_part_index(ConditionFailed(detail, actual=offset), part_index)
     return _with_part_index(
         ConditionFailed(f"{detail} in {stream}", actual=offset, stream=stream), part_index

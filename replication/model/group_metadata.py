@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import msgspec
 
+from ...common.partitions import split_partition
 from ...common.units import KiB
-from .partitions import split_partition
 
 MEMBER_BYTES: Final = 3 * KiB
 """Bytes counted for each member beside its metadata: its ids, its address and its timers."""

@@ -15,14 +15,10 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from ...common.partitions import partition_name, split_partition, topic_of
 from ...storage.batches.codec import CODEC_KAFKA
 from ..errors import Refused
-from ..model.partitions import (
-    base_stream_name,
-    partitions_of,
-    split_partition,
-    topic_partition_name,
-)
+from ..model.partitions import partitions_of
 from ..model.types import Receipt, TransactionReceipt
 from .added_partitions import Addition
 from .commands import AppendBatch, Command, Transact
@@ -81,7 +77,7 @@ def _duplicate_append(
             appended = producers.find_duplicate(command.producer, stream.id, command.digest)
     if isinstance(appended, AppendRecord):
         return receipt(stream.name, stream.identity, appended, duplicate=True)
-    if command.key is not None and (addition := additions.get(base_stream_name(stream.name))):
+    if command.key is not None and (addition := additions.get(topic_of(stream.name))):
         return appended or _in_old_partition(
             command.key, command.digest, addition, streams, log_time
         )
@@ -110,7 +106,7 @@ def _in_old_partition(
     if isinstance(appended, AppendRecord):
         return receipt(holder.name, holder.identity, appended, duplicate=True)
     assert appended is not None
-    partition = topic_partition_name(*split_partition(holder.name))
+    partition = partition_name(*split_partition(holder.name))
     appended.detail += f", in {partition} before partitions were added"
     appended.facts["stream"] = partition
     return appended
@@ -126,7 +122,7 @@ def _as_first_sent(
 
     Return None if none of its topics got partitions since, or if it is another transaction.
     """
-    part_of_topic = {base_stream_name(part.stream): part for part in command.appends}
+    part_of_topic = {topic_of(part.stream): part for part in command.appends}
     if not any(
         topic in additions and known.log_time <= additions[topic].log_time
         for topic in part_of_topic
@@ -141,12 +137,12 @@ def _as_first_sent(
     if known.digest == command.digest and len(known.counts) == len(names):
         # A digest that was taken before the parts were routed does not depend on their split.
         appends = [
-            replace(part_of_topic[base_stream_name(name)], stream=name, count=count)
+            replace(part_of_topic[topic_of(name)], stream=name, count=count)
             for name, count in zip(names, known.counts, strict=True)
         ]
         return replace(command, appends=appends)
-    topics = [base_stream_name(part.stream) for part in command.appends]
-    if topics != [base_stream_name(name) for name in names]:
+    topics = [topic_of(part.stream) for part in command.appends]
+    if topics != [topic_of(name) for name in names]:
         return None
     appends = [
         replace(part, stream=name) for part, name in zip(command.appends, names, strict=True)

@@ -25,6 +25,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from ...common.partitions import is_global_order
 from ...common.removed_jobs import BEFORE_FIRST_WORKER, TRIMMED, RemovedJobs
 from ...storage.numbers import NUMBER_MAX, Number
 from .. import levels
@@ -37,7 +38,6 @@ from ..errors import (
     UnknownGroup,
 )
 from ..model.limits import LIMITS, refusal
-from ..model.patterns import is_global_order
 from ..model.polls import member_of
 from ..model.types import CommitReceipt, GroupPosition, LeaseGrant, LeaseInfo
 from .commands import AcquireLease, CommitOffset, ReleaseLease, Timestamp

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
+from ...common.partitions import is_bare, topic_of
 from .. import levels
-from ..model.partitions import base_stream_name, partitions_of
+from ..model.partitions import partitions_of
 from .groups import GroupTable
 from .kafka.group_metadata import GroupMetadataTable
 from .kafka.open_transactions import OpenTransactionTable
@@ -33,7 +34,7 @@ def is_deletion_candidate(stream: Stream) -> bool:
     """Return whether this is the first partition of a stream that has the setting, and is empty."""
     return (
         stream.log_start_offset == stream.next_offset
-        and "@" not in stream.name
+        and is_bare(stream.name)
         and stream.number(DELETE_IDLE) >= 0
     )
 
@@ -50,7 +51,7 @@ def streams_in_use(machine: State, streams: Iterable[Stream], now_ms: int) -> se
     if not names:
         return names
     transactions = machine.open_transactions.by_producer.values()
-    used = {base_stream_name(name) for each in transactions for name in each.streams()}
+    used = {topic_of(name) for each in transactions for name in each.streams()}
     for name in names - used:
         if any(
             _is_group_active(machine, group, partition, now_ms)

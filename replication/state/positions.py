@@ -14,7 +14,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from ..model.patterns import is_global_order
+from ...common.partitions import is_global_order
 
 
 class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):

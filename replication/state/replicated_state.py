@@ -7,10 +7,10 @@ from functools import lru_cache
 
 from msgspec import msgpack
 
+from ...common.partitions import is_global_order
 from .. import levels
 from ..errors import Refused
 from ..model.epochs import FirstEpochs
-from ..model.patterns import is_global_order
 from ..raft.members import Config
 from . import settings as policy
 from .added_partitions import Addition, whole_topic_groups

@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from ..model.partitions import base_stream_name
+from ...common.partitions import topic_of
 from .idempotency_keys import AppendRecord
 from .jobs import JobRows
 from .jobs.letter_marks import LetterMarkRows, LetterMarks
@@ -65,7 +65,7 @@ class RestoreCopy(NamedTuple):
 
 def load_staged_rows(restores: RestoreTable, section: StagedRows) -> bool:
     """Add a section to its restore; return False if there is no such restore."""
-    restore = restores.by_name.get(base_stream_name(section.stream))
+    restore = restores.by_name.get(topic_of(section.stream))
     if restore is None:
         return False
     if isinstance(section, StagedKeyRows):

@@ -16,11 +16,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from ...common.partitions import stored_partition
 from ...storage.numbers import Number
 from ..errors import InvalidRequest, Refused
 from ..levels import STREAM_RESTORES
 from ..model.limits import LIMITS, refusal
-from ..model.partitions import partition_name
 from ..model.restores import Piece, SavedKey, SavedPosition, SavedQueue, StreamOutline
 from .added_partitions import Addition
 from .commands import BeginRestore, Timestamp
@@ -70,7 +70,7 @@ class Restore:
 
     def __init__(self, row: RestoreRow, key_total: SizeTotal) -> None:
         self.row = row
-        self.names = [partition_name(row.name, number) for number in range(len(row.staged))]
+        self.names = [stored_partition(row.name, number) for number in range(len(row.staged))]
         self.keys: dict[str, KeyTable] = {}
         self.positions = PositionTable()
         self.jobs = JobTable()

@@ -6,11 +6,12 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from ...common.partitions import topic_of
 from ...storage.batches.batch import NO_PRODUCER, Batch
 from ...storage.batches.codec import CODEC_KAFKA
 from .. import levels
 from ..model.epochs import Epochs
-from ..model.partitions import base_stream_name, partitions_of
+from ..model.partitions import partitions_of
 from .commands import AddPartitions, AppendBatch, CreateStream, encode_commands
 from .handlers.streams import extend_topic
 from .idempotency_keys import AppendRecord, body_digest, kafka_digest
@@ -140,7 +141,7 @@ class RollForward:
 
         An older stream of that name is left unchanged and gets no new partitions.
         """
-        machine, whole, later = self._machine, base_stream_name(name), self._later.streams
+        machine, whole, later = self._machine, topic_of(name), self._later.streams
         names = partitions_of(later, whole)
         new = [each for each in names if each not in machine.streams]
         if whole in new:

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from ..model.patterns import compile_patterns, is_global_order
+from ...common.partitions import is_global_order, order_patterns
+from ..model.patterns import compile_patterns
 from .groups import GroupTable, first_unread
 from .positions import MissedTombstones, Position, Row
 from .stream import TOMBSTONE_WAIT_MS, Stream
@@ -47,7 +48,9 @@ def record_removal(
 def _readers(stream: Stream, groups: GroupTable, now_ms: int) -> Iterator[Row]:
     """Yield the positions, also on patterns, whose groups may have read some of the stream."""
     table, since_ms = groups.position_table, groups.since_ms(now_ms)
-    patterns = (name for name in table.patterns if compile_patterns(name[1:]).match(stream.name))
+    patterns = (
+        name for name in table.patterns if compile_patterns(order_patterns(name)).match(stream.name)
+    )
     for name in stream.name, *patterns:
         for group, position in table.copy_of(name).items():
             if position.offset or (position.lease and groups.left_ms(position.lease, since_ms)):

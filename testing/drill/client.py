@@ -17,9 +17,9 @@ from msgspec import UNSET, UnsetType, structs
 from ...client import AsyncClient, Page, Receipt, Record, Refused, TxAppend, TxReceipt
 from ...client.api.read_options import ReadOptions
 from ...client.internal import key_route
-from ...client.partitions import stored_name
 from ...client.producer.producer import BatchingProducer
 from ...client.record import Data, build_records
+from ...common.partitions import stored_name
 from ..sim.engine.checks.history import Outcome
 from .observations import HEADER, Append, Observations, Read, record_digest
 

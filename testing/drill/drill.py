@@ -16,7 +16,7 @@ from typing import Any, Final
 import aiohttp
 
 from ...client import AsyncClient, CuteError, Forbidden, Unauthenticated, UnknownStream
-from ...client.partitions import stored_name
+from ...common.partitions import stored_name
 from ..cluster import CuteCluster
 from .checks import ByNode, check_history
 from .faults import FAULTS

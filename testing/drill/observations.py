@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 import xxhash
 
-from ...client.partitions import stored_name, topic_name
+from ...common.partitions import stored_name, topic_of
 from ..sim.engine.checks.history import Outcome
 
 HEADER: Final = "drill"
@@ -99,7 +99,7 @@ class Observations:
     def forget(self, stream: str) -> None:
         """Forget a stream that a client deletes: its name may be reused."""
         for by_partition in self.appends, self.reads:
-            for name in [name for name in by_partition if topic_name(name) == stream]:
+            for name in [name for name in by_partition if topic_of(name) == stream]:
                 del by_partition[name]
 
     def place_in_partitions(self, topic: str, served: Mapping[str, ServedRecords]) -> None:

@@ -12,8 +12,8 @@ import msgspec
 import xxhash
 
 from ...client import AsyncClient
-from ...client.partitions import first_partition
 from ...client.transport.links.trust import load_ca_context, system_tls_context
+from ...common.partitions import public_name
 from .observations import HEADER, ServedRecords, record_digest
 
 RESPONSE_S: Final = 8.0
@@ -46,7 +46,7 @@ async def read_from_each(
 
     `stream` is its stored name. Raises NotServed, and what the client's `read_page` raises.
     """
-    page = await client.read_page(first_partition(stream), -1, consistency="linearizable")
+    page = await client.read_page(public_name(stream), -1, consistency="linearizable")
     first = max(start, page.log_start_offset)
     async with http_session(READ_S) as session:
         return {
@@ -69,7 +69,7 @@ async def _read_from(
             "consistency": "linearizable",
         }
         async with session.get(
-            f"{url}/v1/streams/{first_partition(stream)}/records",
+            f"{url}/v1/streams/{public_name(stream)}/records",
             params=query,
             headers=headers,
         ) as response:

@@ -16,7 +16,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewPartitions
 
 from cute_logger import AsyncClient
-from cute_logger.replication.model.partitions import partition_name
+from cute_logger.common.partitions import stored_partition
 from cute_logger.testing.cluster import ProcessCluster
 
 MEMBER = """
@@ -68,7 +68,7 @@ async def test_no_partition_is_read_by_two_members(tmp_path: Path, assignor: str
     async def write(log: AsyncClient) -> None:
         for _ in range(10):
             for index in range(count):
-                receipt = await log.produce(partition_name("orders", index), "x")
+                receipt = await log.produce(stored_partition("orders", index), "x")
                 written.add((index, receipt.first_offset))
             await asyncio.sleep(0.2)
 

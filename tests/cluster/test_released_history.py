@@ -13,7 +13,7 @@ import pytest
 from data_folders.histories import GROUP, STREAMS, VERSIONS, make, records_of, run_cute
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.client.partitions import first_partition
+from cute_logger.common.partitions import public_name
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of, held_at_level
 from support.data_folders import contents, copied, facts_of
@@ -35,7 +35,7 @@ async def check_continues(kept: Path, facts: Any, prefix: tuple[str, ...]) -> No
         await node.leader()
         async with AsyncClient(node.urls) as client:
             for partition in expected:
-                receipt = await client.produce(first_partition(partition), "from the other build")
+                receipt = await client.produce(public_name(partition), "from the other build")
                 expected[partition] += await records_of(client, partition, receipt.first_offset)
             copy = "history", "copy", ",".join(streams), location, GROUP, server
             done = await run_cute(prefix, *copy, "--trim-older-than=1ms")

@@ -26,8 +26,8 @@ from kafka.record import MemoryRecords
 from yarl import URL
 
 from cute_logger.client import AsyncClient, Record, TxAppend
-from cute_logger.client.partitions import stored_name
 from cute_logger.common.frames import CREDIT_MAX, FOLLOW, PAGE
+from cute_logger.common.partitions import stored_name
 from cute_logger.storage.batches.batch import parse_batch
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE
 from cute_logger.testing.cluster import ProcessCluster, Site

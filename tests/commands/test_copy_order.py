@@ -16,10 +16,10 @@ from unittest import mock
 import pytest
 
 from cute_logger.client import AsyncClient, Record, TxAppend
-from cute_logger.client.partitions import stored_name
 from cute_logger.commands import copying
 from cute_logger.commands.backup import restore_batches, restore_pieces
 from cute_logger.commands.cli.transfer import importing, targets
+from cute_logger.common.partitions import stored_name
 from cute_logger.storage import spooled_merge
 from support.command import Finished, cute_here
 from support.restores import interrupted_restore

@@ -19,7 +19,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.client.partitions import first_partition, stored_name
+from cute_logger.common.partitions import public_name, stored_name
 from cute_logger.testing.cluster import CUTE, ProcessCluster
 from support.builds import (
     command_of,
@@ -55,7 +55,7 @@ async def records_of(client: AsyncClient, stream: str) -> list[list[Any]]:
     """Return each record's offset, timestamp, key, checksum of its value, and headers."""
     return [
         [r.offset, r.timestamp, (r.key or b"").decode(), crc32(r.value or b""), dict(r.headers)]
-        async for r in client.read_iter(first_partition(stream))
+        async for r in client.read_iter(public_name(stream))
     ]
 
 

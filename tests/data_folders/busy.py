@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient, Record, TxAppend, TxCommit
-from cute_logger.client.partitions import stored_name
+from cute_logger.common.partitions import stored_name
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_1, command_of
 from support.data_folders import stored_settings

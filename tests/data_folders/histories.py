@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.client.partitions import first_partition
+from cute_logger.common.partitions import public_name
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import variables_of
 from support.command import cute
@@ -45,7 +45,7 @@ ODD: Final = (
 
 async def records_of(client: AsyncClient, partition: str, offset: int = 0) -> list[str]:
     """Return the parts of each record that an import keeps, as text."""
-    records = await client.read(first_partition(partition), offset=offset)
+    records = await client.read(public_name(partition), offset=offset)
     return [repr((r.key, r.value, r.timestamp, list(r.header_list))) for r in records]
 
 
@@ -63,7 +63,7 @@ async def fill(url: str, location: Path, prefix: tuple[str, ...]) -> dict[str, A
     async with AsyncClient(url) as client:
 
         async def append(partition: str, *new: Record | str) -> None:
-            receipt = await client.produce(first_partition(partition), list(new))
+            receipt = await client.produce(public_name(partition), list(new))
             records[partition] += await records_of(client, partition, receipt.first_offset)
 
         for name, partitions in STREAMS.items():

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from cute_logger.client import AsyncClient
 from cute_logger.client.internal import set_tokens_required
-from cute_logger.client.partitions import first_partition
+from cute_logger.common.partitions import public_name
 from cute_logger.replication.levels import TOKEN_MODES
 from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_5, command_of
@@ -88,7 +88,7 @@ async def send(end: KafkaEnd) -> None:
 
 async def facts(client: AsyncClient) -> dict[str, Any]:
     """Return the node's reported contents."""
-    kept = {name: await client.read(first_partition(name), offset=0, limit=100) for name in KEPT}
+    kept = {name: await client.read(public_name(name), offset=0, limit=100) for name in KEPT}
     known = await busy.facts(client)
     for name in ("_audit", "_backups"):  # what is told of their settings has grown since
         del known["streams"][name]

@@ -16,7 +16,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from cute_logger.client import AsyncClient, Client, Job, LogPage, Record
-from cute_logger.client.partitions import first_partition
+from cute_logger.common.partitions import public_name
 from cute_logger.history import AsyncHistoryClient, HistoryClient
 
 GROUP = "readers"
@@ -168,7 +168,7 @@ class Program:
     @property
     def position(self) -> str:
         """The name under which the group has its lease."""
-        return f"@{self.topic}" if self.case.way.is_global else first_partition(self.topic)
+        return f"@{self.topic}" if self.case.way.is_global else public_name(self.topic)
 
     async def run(self) -> None:
         """Read until `after_record` says to leave, or the way ends; the client stays open."""

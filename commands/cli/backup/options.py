@@ -6,8 +6,8 @@ import re
 
 import click
 
-from cute_logger.client.partitions import stored_name
 from cute_logger.common.moments import LocalTimeMode, moment_text, parse_position
+from cute_logger.common.partitions import stored_name
 from cute_logger.node.requests.names import STREAM_NAME
 
 from ...backup.catalog import Backup, time_text

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from ....common.partitions import is_bare
 from ..shared.connect import is_pattern
 
 
@@ -14,7 +15,7 @@ def checked_streams(_ctx: click.Context, _param: click.Parameter, text: str | No
 
     if text is None or not is_pattern(text):
         return text
-    if "@" in text:
+    if not is_bare(text):
         raise click.BadParameter(f"{text} names partitions: a pattern selects whole streams")
     try:
         return checked_patterns("pattern", text)

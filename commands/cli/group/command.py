@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import click
 
 from ....client.api.jobs import JobCalls
-from ....client.partitions import first_partition
 from ....common.health.groups import gap_note, unread_note
+from ....common.partitions import is_global_order, public_name
 from ....common.units import approx_duration
 from ...admin.group_moves import has_consumers
 from ..shared.changes import print_note
@@ -89,8 +89,7 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
         shared = [each.stream for each in described.streams if each.jobs is not None]
         found: dict[str, list[JobInfo]] = {each.stream: [] for each in described.streams}
         found |= {
-            stream: await client.jobs(first_partition(stream), name, limit=count)
-            for stream in shared
+            stream: await client.jobs(public_name(stream), name, limit=count) for stream in shared
         }
     if as_json:
         print_json({stream: [asdict(job) for job in jobs] for stream, jobs in found.items()})
@@ -130,7 +129,7 @@ def _progress_text(position: GroupPosition, owner: KafkaMember | None) -> str:
     is_trimmed = offset is not None and offset < position.log_start_offset
     if position.jobs is not None:
         parts = [_counts_text(position.jobs), f"{position.lag:,} behind"]
-    elif position.stream.startswith("@"):
+    elif is_global_order(position.stream):
         parts = [f"after index {offset or 0}", f"lag {position.lag:,} in Raft entries"]
     else:
         at = "nothing committed" if offset is None else f"at offset {offset}"
@@ -212,6 +211,6 @@ def _print_positions(groups: list[GroupInfo]) -> None:
         columns.append("WAITING")
         rows_of = _rows_with_waits
     print_table(columns, (row for each in groups for row in rows_of(each)))
-    if any(position.stream.startswith("@") for each in groups for position in each.streams):
+    if any(is_global_order(position.stream) for each in groups for position in each.streams):
         print("a position on a pattern (@) counts Raft entries, not records", file=sys.stderr)
     _print_missed_records(groups)

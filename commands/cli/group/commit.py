@@ -22,8 +22,8 @@ from ....client.errors import (
 )
 from ....client.internal import partial_results, require_latest_state
 from ....client.parameters.arguments import checked_position
-from ....client.partitions import topic_name
 from ....common.moments import END_MS
+from ....common.partitions import is_global_order, order_patterns, topic_of
 from ...admin.calls import Checks, Effort, Outcome, advisory, map_concurrently
 from ...admin.group_moves import (
     CommitCheck,
@@ -155,8 +155,8 @@ async def commit(
     if lease is not None and (is_all or is_dry):
         raise click.UsageError("--lease cannot be used with --all or --dry-run")
     async with connected_client(server) as client, _hinting_at_swap(client, name, stream):
-        if scope is not None and scope.startswith("@"):
-            await warn_of_unmatched_patterns(client, scope[1:])
+        if scope is not None and is_global_order(scope):
+            await warn_of_unmatched_patterns(client, order_patterns(scope))
         is_all = is_all or await _covers_topic(client, name, stream, position, lease)
         try:
             if not (is_all or is_dry):
@@ -285,7 +285,7 @@ async def _hinting_at_swap(client: AsyncClient, name: str, stream: str) -> Async
     except UnknownStream as error:
         group = await find_group(client, stream) if error.facts.get("stream") == stream else None
         if group is not None and any(
-            topic_name(each.stream) == topic_name(name) for each in group.streams
+            topic_of(each.stream) == topic_of(name) for each in group.streams
         ):
             error.add_note(Hint(f"{stream} is a group: expected the group first, then the stream"))
         raise
@@ -317,7 +317,7 @@ async def _commit_one(
             _warn_of_commit(name, checked, offset, position)
         raise
     text = f"at offset {receipt.offset} of {stream}, {receipt.lag} behind"
-    if stream.startswith("@"):
+    if is_global_order(stream):
         text = f"after index {receipt.offset} of {stream}, lag {receipt.lag} in Raft entries"
     print_result(asdict(receipt), f"{name} goes on {text}", as_json=as_json)
     if checked is not None:
@@ -385,7 +385,7 @@ async def _resolve_offset(client: AsyncClient, stream: str, position: Position) 
     offset = position.offset or 0
     if offset >= 0:
         return offset
-    if stream.startswith("@"):
+    if is_global_order(stream):
         return await index_before_last(client, stream[1:], -offset)
     page = await client.read_page(stream, offset, limit=1, consistency="linearizable")
     return (page.records[0].offset or 0) if page.records else page.high_watermark
@@ -404,7 +404,7 @@ async def _check_removed_records(
     advice = "commit the offset 0 instead, and consume with HistoryClient"
     results = partial_results(client)
     try:
-        if stream.startswith("@"):
+        if is_global_order(stream):
             page = await client.read_log_page(stream[1:], limit=1)
             await results.check(stream[1:], page.trimmed, (since, None), advice)
             await results.check_emptied(stream[1:], page.emptied, since)

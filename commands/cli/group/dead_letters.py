@@ -16,6 +16,7 @@ from ....client.errors import InvalidRequest, Refused, UnknownStream
 from ....client.internal import dead_letter_pages, resend_dead_letters
 from ....client.protocol.wire import json_shape
 from ....common.dead_letters import OTHER_GROUPS, UNVERIFIED_ORIGIN, WantedState
+from ....common.partitions import topic_of
 from ...admin.mistaken_names import find_group, find_letter_streams
 from ...admin.resends import find_other_groups
 from ...admin.selection import require_partition
@@ -215,7 +216,7 @@ async def _missing_stream_hint(client: AsyncClient, name: str) -> str:
     if streams := await find_letter_streams(client, name):
         noun = "stream" if len(streams) == 1 else "streams"
         return f"{name} is a group; its open dead letters are in the {noun} {', '.join(streams)}"
-    topics = [each.stream.partition("@")[0] for each in group.streams]
+    topics = [topic_of(each.stream) for each in group.streams]
     example = next(filter(None, topics), "jobs")
     return f"{name} is a group: {expected.format('its')}, such as {example}.dead"
 
@@ -353,7 +354,7 @@ def _hint(stream: str) -> str:
     """Return a sentence to append for a user who may have named the queue, not its letters."""
     if re.search(r"dead(?![a-z])|deadletter", stream, re.IGNORECASE):
         return ""
-    return f". Failed jobs go to a stream of their own, such as {stream.partition('@')[0]}.dead"
+    return f". Failed jobs go to a stream of their own, such as {topic_of(stream)}.dead"
 
 
 @contextmanager

@@ -6,8 +6,8 @@ import shlex
 import time
 from typing import TYPE_CHECKING
 
+from ....common.partitions import is_global_order
 from ....common.units import count_text
-from ....replication.model.patterns import is_global_order
 from ..shared.changes import advised_command, print_note
 from ..stream.loss_warnings import note_cut_off, open_jobs_text
 

@@ -10,8 +10,8 @@ from ....client.api.jobs import JobCalls
 from ....client.api.tokens import TokenCalls
 from ....client.errors import LeaseLost, UnknownGroup
 from ....client.internal import most_lagging_groups, require_latest_state
+from ....common.partitions import is_global_order
 from ....common.units import count_text
-from ....replication.model.patterns import is_global_order
 from ...admin.calls import Checks, Effort
 from ...admin.group_moves import has_consumers
 from ...admin.losses import BEYOND_BRIEF, BRIEF_POSITIONS, open_jobs_among

@@ -13,13 +13,14 @@ from pathlib import Path
 
 import click
 
+from cute_logger.common.partitions import public_name
 from cute_logger.node.addresses import Address
 from cute_logger.node.setting_values import parse_cluster
 
+from ....common.partitions import stored_partition
 from ....common.units import approx_duration, approx_size, count_text
 from ....replication.engine.recovery.fenced_folder import overrule, read_fence, rejoin
 from ....replication.engine.recovery.forced_recovery import EVENTS, Recovery, force
-from ....replication.model.partitions import FIRST_SUFFIX, partition_name
 from ....replication.streams.inspection.comparison import Comparison, Divergence, compare
 from ....replication.streams.inspection.survey import StreamExtent, Survey, survey
 from ....storage.errors import FolderLocked, StorageError
@@ -283,7 +284,7 @@ def _print_surveys(found: Sequence[Survey], ahead: Sequence[str]) -> None:
 
 def _partition_text(name: str, stored_names: Container[str]) -> str:
     """Return `orders@0` for a topic's first partition, whose stored name is that of the topic."""
-    return name + FIRST_SUFFIX if partition_name(name, 1) in stored_names else name
+    return public_name(name) if stored_partition(name, 1) in stored_names else name
 
 
 def _extent_text(stream: StreamExtent | None) -> str | None:

@@ -10,8 +10,8 @@ from contextlib import closing
 
 import click
 
+from ....common.partitions import topic_of
 from ....replication.engine.recovery.fenced_folder import fence_of
-from ....replication.model.partitions import base_stream_name
 from ....replication.streams.inspection.export import Export
 from ....storage.filesystem import OS_FILES, make_folders
 from ....storage.inspection.stopped_folder import StoppedFolder
@@ -29,7 +29,7 @@ def save_unshared_records(
     export, fence, saved = Export(folder), fence_of(folder), {}
     make_folders(target, 0o700)
     OS_FILES.sync_folder(os.path.dirname(os.path.abspath(target)))
-    for stream in sorted(set(map(base_stream_name, counts))):
+    for stream in sorted(set(map(topic_of, counts))):
         path = os.path.join(target, f"{stream}.jsonl")
         descriptor, temporary = tempfile.mkstemp(".tmp", dir=target)
         try:

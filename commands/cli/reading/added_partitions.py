@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from ....client.errors import CuteError
+from ....common.partitions import is_bare
 from ..shared.changes import print_note
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ async def follow_partitions(
         async with asyncio.TaskGroup() as tasks:
             for follower in followers:
                 tasks.create_task(follower)
-            while "@" not in stream:
+            while is_bare(stream):
                 added = await _wait_for_more(client, stream, count)
                 count += len(added)
                 print_note(f"{stream} now has {count} partitions; following all of them")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ....common.partitions import is_bare, topic_of
 from ...reading.position import Position
 from ..shared.connect import is_pattern
 from .global_order import check_patterns
@@ -92,8 +93,8 @@ async def _check_stream(client: AsyncClient, stream: str, *, has_history: bool) 
     if has_history:
         from ...history.replay.client import omit_earlier_topics
 
-        await omit_earlier_topics(client, stream.partition("@")[0])
-    return bool(info.partitions) and "@" not in stream
+        await omit_earlier_topics(client, topic_of(stream))
+    return bool(info.partitions) and is_bare(stream)
 
 
 def _selection(

@@ -19,8 +19,8 @@ from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECOR
 from cute_logger.client.global_order.pages import in_pieces
 from cute_logger.client.models.log import LogPage
 from cute_logger.client.parameters.arguments import checked_patterns
-from cute_logger.client.partitions import topic_name
 from cute_logger.client.record import Record
+from cute_logger.common.partitions import EVERY_PARTITION, topic_of
 
 from ...reading.position import Position
 
@@ -189,12 +189,14 @@ async def check_patterns(client: AsyncClient, streams: str) -> None:
     """
     given = checked_patterns(streams).split(",")
     unmatched = await warn_of_unmatched_patterns(client, streams)
-    missing = [each for each in unmatched if "*" not in topic_name(each)]
+    missing = [each for each in unmatched if "*" not in topic_of(each)]
     for each in missing:
-        is_required = each.endswith("@*") or missing == given
+        is_required = each.endswith(EVERY_PARTITION) or missing == given
         # History can have the records of a deleted stream.
         if is_required and not (await client.read_log_page(each, limit=1)).records:
-            await client.stream(each.removesuffix("@*"))  # raises, or says what the token lacks
+            await client.stream(
+                each.removesuffix(EVERY_PARTITION)
+            )  # raises, or says what the token lacks
 
 
 async def warn_of_unmatched_patterns(client: AsyncClient, streams: str) -> list[str]:

@@ -16,8 +16,8 @@ from ....client.api.read_options import PAGE_RECORDS
 from ....client.api.reads import PAGE_BYTES
 from ....client.async_client import AsyncClient
 from ....client.errors import OffsetTrimmed, Refused
-from ....client.partitions import first_partition
 from ....client.record import Record
+from ....common.partitions import public_name
 from ....common.units import KiB, MiB
 
 FILTER_DISTANCE: Final = 100_000
@@ -160,7 +160,7 @@ class NeighborReader:
         """Return the nearest records on one side, the nearest first; None if they were removed."""
         try:
             records = await self._client.read(
-                first_partition(source.stream),
+                public_name(source.stream),
                 offset,
                 until=None if source.where is None else int(until),
                 limit=limit,
@@ -184,7 +184,7 @@ class NeighborReader:
             return
         first, last = offset_of(window.records[0]), offset_of(window.records[-1])
         page = await self._client.read_page(
-            first_partition(source.stream),
+            public_name(source.stream),
             last + 1 if window.is_ascending else first,
             limit=limit,
             max_bytes=size if source.where is None else min(size * _SCAN_SPEEDUP, PAGE_BYTES),

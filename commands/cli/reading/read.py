@@ -17,12 +17,12 @@ from click.core import ParameterSource
 from ....client.async_client import AsyncClient
 from ....client.errors import BeyondHighWatermark, Gap, OffsetTrimmed
 from ....client.internal import set_default_consistency
-from ....client.partitions import first_partition
 from ....client.protocol.wire import json_shape
 from ....client.read_budget import ReadBudget
 from ....client.record import Record
 from ....client.tail.tail import OnGap
 from ....common.moments import END_MS
+from ....common.partitions import public_name
 from ....common.units import MiB
 from ...platforms.console import on_interrupt
 from ...reading.pages import Found, StreamReplaced
@@ -393,7 +393,7 @@ async def tail(
     async def follow(
         client: AsyncClient, label: str | None, part: Range, since: int | None
     ) -> None:
-        part = part._replace(stream=first_partition(part.stream))  # it may get more partitions
+        part = part._replace(stream=public_name(part.stream))  # it may get more partitions
         decoder = None if label is None else budget.add_partition()
         pages = tail_pages(
             client, part, since, filters, on_gap, append_time=append_time, decoder=decoder

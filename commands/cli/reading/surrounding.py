@@ -11,8 +11,8 @@ from typing import Any, Final, NamedTuple
 import click
 
 from ....client.async_client import AsyncClient
-from ....client.partitions import first_partition, topic_name
 from ....client.record import Record
+from ....common.partitions import public_name, topic_of
 from ....common.where import FieldTerm, TermLiteral, parse_where, source_named
 from .neighbors import NeighborReader, Source, offset_of
 
@@ -125,7 +125,7 @@ class ContextReader:
         from ....storage.indexes.values import FALSE, NULL, NUMBER, TEXT, TRUE, parse_source
 
         if stream not in self._sources:
-            names = dict.fromkeys(map(first_partition, [topic_name(stream), stream]))
+            names = dict.fromkeys(map(public_name, [topic_of(stream), stream]))
             listed = partial(
                 self._client.indexes, consistency="local", after=self._client.session_token
             )

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ....common.defaults import LOCAL_ADVICE
+from ....common.partitions import order_name
 from .output import escape_controls
 
 if TYPE_CHECKING:
@@ -339,10 +340,11 @@ def _pattern_hint(error: Exception) -> str | None:
         f"`cute read {pattern} {escape_controls(wanted)}` searches them all;"
         " add `-n 1` for the newest"
     )
+    position = shlex.quote(order_name(given))
     instead = {
         "get": read,
         "search": f"{read}. It also takes the terms of a query, and scans for them",
-        "commit": f"a group's position in the global order is named {shlex.quote(f'@{given}')}",
+        "commit": f"a group's position in the global order is named {position}",
     }.get(context.command.name or "", f"`cute stream ls {pattern}` lists those that match")
     return f"{pattern} is a pattern, and this command takes one stream: {instead}"
 

@@ -12,8 +12,8 @@ from ....client.api.streams import StreamCalls
 from ....client.errors import Forbidden, UnknownStream
 from ....client.internal import require_latest_state
 from ....common.moments import moment_text
+from ....common.partitions import is_bare, partition_name, topic_of
 from ....common.units import count_text
-from ....replication.model.partitions import base_stream_name
 from ...admin.calls import Checks, Effort
 from ...admin.losses import find_deletion_losses
 from ...admin.selection import Topics, matching_topics, recreated_topics
@@ -132,7 +132,7 @@ async def _confirm_removal(client: AsyncClient, name: str) -> None:
     checks = Checks(Effort.FULL)
     await checks.catch_up(client)
     partitions = await _partitions(client, await client.stream(name))
-    await _check_and_warn(client, {base_stream_name(name): partitions}, checks)
+    await _check_and_warn(client, {topic_of(name): partitions}, checks)
     parts = f"{len(partitions)} partitions and " if len(partitions) > 1 else ""
     confirm(client, f"Permanently delete {name} with {parts}{_offset_count(partitions):,} records?")
 
@@ -140,11 +140,11 @@ async def _confirm_removal(client: AsyncClient, name: str) -> None:
 async def _remove_unconfirmed(client: AsyncClient, name: str) -> None:
     """Delete one stream, and warn only if that succeeds."""
     checks = Checks(Effort.BRIEF)
-    topic = base_stream_name(name)
+    topic = topic_of(name)
 
     async def describe() -> Topics:
         await require_latest_state(client)
-        if checks.is_rationed and await client.streams(f"{topic}@{_RATIONED_PARTITIONS}"):
+        if checks.is_rationed and await client.streams(partition_name(topic, _RATIONED_PARTITIONS)):
             checks.omit(f"a stream with more than {_RATIONED_PARTITIONS} partitions")
             return {}
         return await matching_topics(client, topic)
@@ -160,7 +160,7 @@ async def _remove_all(
     client: AsyncClient, pattern: str, *, is_sure: bool, is_dry: bool, as_json: bool
 ) -> int:
     """List the matching streams, ask, and delete those listed; return the exit status."""
-    if "@" in pattern:
+    if not is_bare(pattern):
         raise click.UsageError(f"{pattern} names partitions: a stream is deleted with all of them")
     if is_dry:
         checks = Checks(Effort.FULL)

@@ -16,8 +16,8 @@ from ....client.digests import (
     failure_of,
     warnings_of,
 )
-from ....client.partitions import stored_name
 from ....common.moments import moment_text
+from ....common.partitions import stored_name
 from ....common.plain_text import read_plain
 from ....common.units import MiB
 from ..shared.connect import (

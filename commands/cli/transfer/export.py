@@ -10,9 +10,9 @@ import click
 import msgspec
 
 from cute_logger.client.async_client import AsyncClient
-from cute_logger.client.partitions import stored_name
 from cute_logger.client.record import Record
 from cute_logger.client.tail.tail import OnGap
+from cute_logger.common.partitions import stored_name
 
 from ...reading.pages import Found, ReadPages
 from ...reading.position import Position

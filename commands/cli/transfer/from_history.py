@@ -18,9 +18,9 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import Forbidden, UnknownStream
 from cute_logger.client.internal import require_latest_state
 from cute_logger.client.models.streams import StreamInfo
-from cute_logger.client.partitions import first_partition, topic_name
 from cute_logger.client.record import Record
 from cute_logger.common.moments import ALL_TIMES
+from cute_logger.common.partitions import partition_name, public_name, topic_of
 from cute_logger.storage.spooled_merge import SpooledMerge
 
 from ...admin.state_streams import is_compacted
@@ -150,13 +150,13 @@ async def _read_file(path: str, wanted: Wanted) -> _Input:
     first = await asyncio.to_thread(next, rest, None)
     has_partitions = first is not None and first[0] is not None
     named = re.match(r"([0-9]+)-[0-9]+-[0-9]{20}\.", os.path.basename(path))
-    source = f"@{named[1]}" if named else None
+    source = partition_name("", int(named[1])) if named else None
 
     async def batches() -> AsyncIterator[_Batch]:
         batch = first
         while batch:
             number, records = batch
-            yield f"@{number}" if has_partitions else source, records
+            yield partition_name("", number or 0) if has_partitions else source, records
             batch = await asyncio.to_thread(next, rest, None)
 
     return _Input(batches(), needs_merge=has_partitions)
@@ -211,7 +211,7 @@ async def _require_compared(
     from ...history.lost_partitions import check_loss_is_recent, find_omission, heads_to_check
 
     source = _source_of(chains)
-    is_target = source == topic_name(stream)
+    is_target = source == topic_of(stream)
     heads = heads_to_check(_by_partition(chains), wanted.generations, is_target=is_target)
     if not heads:
         return
@@ -248,9 +248,9 @@ async def _keep_newer(
     from .newer_keys import NewerKeys
 
     partitions = []
-    if options.keeps_newer and _source_of(chains) == topic_name(stream):
+    if options.keeps_newer and _source_of(chains) == topic_of(stream):
         await require_latest_state(client)
-        partitions = await describe_partitions(client, topic_name(stream))
+        partitions = await describe_partitions(client, topic_of(stream))
     if not (partitions and is_compacted(partitions[0])):
         if options.ends:
             raise click.UsageError(
@@ -276,7 +276,7 @@ def _ends_by_number(
     given: Sequence[tuple[str | None, int]], partitions: Sequence[StreamInfo]
 ) -> dict[int, int]:
     """Return the offsets of --restored-end by partition. Raises click.UsageError."""
-    names = [first_partition(each.name) for each in partitions]
+    names = [public_name(each.name) for each in partitions]
     ends: dict[int, int] = {}
     for name, offset in given:
         if name is None and offset and len(names) > 1:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import binascii
 import json
-import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -16,12 +15,12 @@ import msgspec
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import key_route, require_latest_state, treat_trace_headers_as_data
 from cute_logger.client.models.streams import StreamInfo
-from cute_logger.client.partitions import stored_name
 from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import Record, build_record
 from cute_logger.client.transport.routes import Route
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
 from cute_logger.common.partitioners import DEFAULT_PARTITIONER, Partitioner
+from cute_logger.common.partitions import is_partition, number_at_end, public_name, stored_name
 from cute_logger.replication.model.partitions import COPY_RECIPE
 from cute_logger.replication.state.settings import partitioner_of
 from cute_logger.storage.spooled_merge import SpooledMerge
@@ -47,7 +46,6 @@ BY_KEY_ADVICE = (
 _RESUME_ADVICE = "to resume, run the import again with the same, complete input"
 _ORDERED_SOURCES_MAX = 100_000
 """Maximum number of the input's partitions whose first line is compared with earlier imports."""
-_PARTITION = re.compile(r"@([0-9]{1,9})\Z")
 
 
 class InvalidRecord(ValueError):
@@ -183,7 +181,7 @@ class ImportRun:
     async def add_record(self, record: Record, said: bytes, source: str | None, size: int) -> None:
         """Buffer a record of `size` bytes from the partition `source`; `said` identifies it."""
         if self._hashes is not None and source is not None:
-            self._hashes.examine(record.key, _partition_number(source))
+            self._hashes.examine(record.key, number_at_end(source))
         if self._by_key is not None:
             name = _partition_by_key(self._by_key.route, record.key, source)
         elif source is None:
@@ -246,12 +244,14 @@ class ImportRun:
         await require_latest_state(self._client)
         if not await is_topic(self._client, self._stream):
             return
-        unrouted = f"the input names no partitions, so all its keys go to {self._stream}@0"
+        unrouted = (
+            f"the input names no partitions, so all its keys go to {public_name(self._stream)}"
+        )
         if is_compacted(await self._client.stream(self._stream)):
             raise click.ClickException(
                 f"{unrouted}. In a compacted topic, later values and tombstones would then not"
                 " replace them. To send each key to its partition, use --by-key for an empty topic,"
-                f" or `cute produce`. To fill only the first partition, name {self._stream}@0"
+                f" or `cute produce`. To fill only the first partition, name {public_name(self._stream)}"
             )
         print_note(f"{unrouted}. {BY_KEY_ADVICE}")
 
@@ -322,7 +322,7 @@ class ImportRun:
         if not self._partitions:
             await require_latest_state(self._client)
             self._partitions = await describe_partitions(self._client, self._stream)
-        number = _partition_number(source)
+        number = number_at_end(source)
         # The remainder keeps the records of a partition together.
         partition = self._partitions[number % len(self._partitions)]
         if number not in self._begun:
@@ -356,7 +356,7 @@ class ImportRun:
 async def describe_partitions(client: AsyncClient, stream: str) -> list[StreamInfo]:
     """Return a stream's partitions in order, or the one that it names. Raises UnknownStream."""
     info = await client.stream(stream)
-    if "@" in stream or not info.partitions:
+    if is_partition(stream) or not info.partitions:
         return [info]
     return (await required_topics(client, stream))[stream]
 
@@ -387,12 +387,7 @@ def _partition_by_key(route: Route, key: bytes | None, source: str | None) -> st
     """Return the key's partition. A record without a key keeps the number of its source."""
     if key is not None or source is None:
         return route.partition_for(key)
-    return route.partitions[_partition_number(source) % len(route.partitions)]
-
-
-def _partition_number(source: str) -> int:
-    found = _PARTITION.search(source)
-    return int(found[1]) if found else 0
+    return route.partitions[number_at_end(source) % len(route.partitions)]
 
 
 def _parse_object(line: bytes) -> tuple[dict[str, Any], bytes]:

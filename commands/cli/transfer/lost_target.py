@@ -13,8 +13,8 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import ConditionFailed
 from cute_logger.client.models.conditions import Unchanged
 from cute_logger.client.models.streams import StreamInfo
-from cute_logger.client.partitions import first_partition
 from cute_logger.client.record import Record
+from cute_logger.common.partitions import public_name
 
 from ...admin.selection import required_topics
 from ..reading.gaps import pages_skipping_gaps
@@ -63,7 +63,7 @@ class OtherWriters:
             except ConditionFailed:
                 seen = self._seen[name]
                 end = await self._client.read_page(
-                    first_partition(name),
+                    public_name(name),
                     -1,
                     limit=1,
                     stream_id=self._ids[name],
@@ -80,7 +80,7 @@ class OtherWriters:
         seen, is_busy = self._seen[name], name in self._busy
         keys = dict.fromkeys(each.key for each in records if is_busy)
         receipt = await self._client.produce(
-            first_partition(name),
+            public_name(name),
             records,
             if_offset=None if is_busy else seen,
             only_if=[Unchanged(key, seen - 1) for key in keys if key is not None] or None,
@@ -94,7 +94,7 @@ class OtherWriters:
         start = self._seen.get(name, 0)
         if start >= end:
             return
-        pages = pages_skipping_gaps(self._client.read_pages, first_partition(name), start, end)
+        pages = pages_skipping_gaps(self._client.read_pages, public_name(name), start, end)
         async for page in pages:
             keys = ((each.key,) for each in page.records)
             self._database.executemany("INSERT OR IGNORE INTO written VALUES (?)", keys)

@@ -17,8 +17,8 @@ import xxhash
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.models.streams import StreamInfo
-from cute_logger.client.partitions import first_partition
 from cute_logger.client.record import Record
+from cute_logger.common.partitions import public_name
 from cute_logger.common.units import quote_short
 
 from ...backup.location import BackupLocation
@@ -111,7 +111,7 @@ class NewerKeys:
                 self._add(catalog.partition, records, info)
         start = max(start, info.log_start_offset)
         if start < info.high_watermark:
-            name, stop = first_partition(info.name), info.high_watermark
+            name, stop = public_name(info.name), info.high_watermark
             async for page in pages_skipping_gaps(client.read_pages, name, start, stop):
                 self._add(catalog.partition, page.records, info)
 
@@ -181,7 +181,7 @@ class NewerKeys:
     def _unknown_end(self, end: RestoreEnd, row: _Row, record: Record) -> HistoryError:
         name, argument = self._partitions[0].name, "OFFSET"
         if len(self._partitions) > 1:
-            name = first_partition(self._partitions[row.partition].name)
+            name = public_name(self._partitions[row.partition].name)
             argument = f"{name}=OFFSET"
         key, doubt = (
             quote_short((record.key or b"").decode(errors="replace")),

@@ -16,8 +16,8 @@ import click
 from ....client.async_client import AsyncClient
 from ....client.errors import CuteError, StreamExists
 from ....client.record import Record
+from ....common.partitions import topic_of
 from ....common.written_dates import DateOrder
-from ....replication.model.partitions import base_stream_name
 from ...admin.calls import advisory
 from ...admin.keys import KeyRouter
 from ...admin.tombstones import compaction_caveat, partitions_with_value, tombstone_caveats
@@ -233,7 +233,7 @@ async def produce(stream: str, server: str | None, as_json: bool, **given: Any) 
         if tally.failure is not None:
             raise tally.failure
         if options.is_tombstone and plan.key is not None:
-            advice = _deletion_advice(base_stream_name(stream), os.fsdecode(plan.key))
+            advice = _deletion_advice(topic_of(stream), os.fsdecode(plan.key))
             (partition,) = tally.partitions
             for caveat in await tombstone_caveats(client, partition, plan.key, advice):
                 print_note(caveat)

@@ -12,6 +12,7 @@ import click
 
 from ....client.aio.iterators import mark_retrieved
 from ....client.errors import CuteError, MixedOutcome, OutcomeUnknown, UnknownStream
+from ....common.partitions import is_bare
 from ..shared.changes import print_note
 from ..shared.output import print_json
 from .produce_resume import ResumePoint
@@ -122,7 +123,7 @@ class ProduceTotals:
         elif not (self.found_no_stream and sys.stdout.isatty()):
             texts = ("-" if value is None else str(value) for value in facts.values())
             print(" ".join(f"{name}={text}" for name, text in zip(facts, texts, strict=True)))
-            if name != self.stream and "@" not in self.stream:
+            if name != self.stream and is_bare(self.stream):
                 click.echo(f"cute: these are offsets of the partition {name}", err=True)
         if self.failure is not None and not self.found_no_stream:
             upto = "" if total.last_offset is None else f", up to offset {total.last_offset}"

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from cute_logger.client.async_client import AsyncClient
-from cute_logger.client.partitions import first_partition
 from cute_logger.client.record import Record
+from cute_logger.common.partitions import public_name
 
 from ..reading.gaps import pages_skipping_gaps
 
@@ -88,7 +88,7 @@ class SkippedKeys:
         for partition, start in self._starts.items():
             pages = pages_skipping_gaps(
                 self._client.read_pages,
-                first_partition(partition),
+                public_name(partition),
                 start,
                 consistency="linearizable",
             )
@@ -110,7 +110,7 @@ class SkippedKeys:
                 " WHERE is_changed AND partition = ? ORDER BY rowid",
                 (partition,),
             )
-            async with self._client.producer(first_partition(partition)) as producer:
+            async with self._client.producer(public_name(partition)) as producer:
                 for key, content, timestamp, offset in changed:
                     value, *pairs = msgspec.msgpack.decode(content)
                     headers = [(name, text) for name, text in pairs]

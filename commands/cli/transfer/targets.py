@@ -12,9 +12,9 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import ConditionFailed, IdempotencyConflict, UnknownIdempotencyKey
 from cute_logger.client.internal import default_timeout_s
 from cute_logger.client.models.streams import Receipt, StreamInfo
-from cute_logger.client.partitions import first_partition, stored_name
 from cute_logger.client.record import Record
 from cute_logger.client.transport.calls.transfer_size import TransferSize
+from cute_logger.common.partitions import public_name, stored_name
 
 from ...admin.state_streams import is_compacted
 from ..shared.output import Counter
@@ -72,7 +72,7 @@ class Target:
         """Bytes of the lines that are not sent yet."""
         self._client = client
         self._stream = stream
-        self._partition = first_partition(stream)
+        self._partition = public_name(stream)
         self._count_more = count_more
         self._part_size = TransferSize(BATCH_BYTES, default_timeout_s(client))
         self._has_appended = False

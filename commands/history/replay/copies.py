@@ -14,10 +14,9 @@ from cute_logger.client.api.read_options import PAGE_RECORDS, ReadOptions
 from cute_logger.client.errors import CuteError, OffsetTrimmed, Refused, Unavailable, UnknownStream
 from cute_logger.client.models.log import LogGap
 from cute_logger.client.models.streams import Page
-from cute_logger.client.partitions import stored_name
 from cute_logger.client.record import Record
 from cute_logger.common.moments import ALL_TIMES
-from cute_logger.replication.model.partitions import split_partition
+from cute_logger.common.partitions import split_partition, stored_name
 from cute_logger.storage.errors import StorageError
 
 from ...backup.location import BackupLocation, Folder, UnreachableLocation, UnreadableFile

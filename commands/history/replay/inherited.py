@@ -16,7 +16,7 @@ from cute_logger.client.errors import UnknownStream
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.models.log import LogGap
 from cute_logger.client.parameters.arguments import checked_patterns
-from cute_logger.client.partitions import first_partition, topic_name
+from cute_logger.common.partitions import public_name, topic_of
 
 from ..cluster import Cluster
 from .copies import Copies, in_parallel, run
@@ -46,7 +46,7 @@ class Inherited:
         if probe.consistency != "local" or probe.min_index:
             await cluster.log_page(replace(probe, until=0))  # the listing follows only the session
         ids = {
-            first_partition(info.name) if info.partitions else info.name: info.id
+            public_name(info.name) if info.partitions else info.name: info.id
             for info in await cluster.streams(checked_patterns(probe.streams).split(","))
             if info.log_start_offset
         }
@@ -83,7 +83,7 @@ class Inherited:
             last = await run(partition.index_before, end)
             through = max(last, 1) + 1  # a hole may follow
             gap = LogGap(name, stream_id, through, through, "trim")
-            alone = replace(probe, streams=first_partition(name))
+            alone = replace(probe, streams=public_name(name))
             if last > bounds.index or (last and await _begun_by(cluster, alone, last)):
                 self.misplaced.append(gap)
             else:
@@ -113,7 +113,7 @@ class Inherited:
 
     def restored_topics(self) -> set[str]:
         """Return the streams and topics that were restored by the end of the reader's range."""
-        return {topic_name(each.name) for each in self.trims if each.name not in self.later}
+        return {topic_of(each.name) for each in self.trims if each.name not in self.later}
 
 
 async def _begun_by(cluster: Cluster, probe: LogOptions, index: int) -> set[str]:

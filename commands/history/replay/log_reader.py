@@ -20,8 +20,8 @@ from cute_logger.client.internal import all_gaps
 from cute_logger.client.models.log import LogGap, LogPage, stream_number
 from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.parameters.arguments import checked_patterns
-from cute_logger.client.partitions import stored_name, topic_name
 from cute_logger.common.moments import ALL_TIMES
+from cute_logger.common.partitions import stored_name, topic_of
 
 from ...admin.state_streams import is_compacted
 from ...record_filters import Predicate, field_names_of, predicate
@@ -135,7 +135,7 @@ class LogReader:
                     trims.append(trim)
             elif is_new or gap.why == "trim":
                 gaps.append(gap)
-            elif topic_name(gap.stream or "") not in restored:
+            elif topic_of(gap.stream or "") not in restored:
                 detail = f"the replay omits deleted streams ({gap.stream or 'names unknown'})"
                 error = Gap(page.after + 1, gap.through + 1, facts={"gaps": [gap]}, detail=detail)
                 self._report(checked_patterns(options.streams), error)
@@ -161,7 +161,7 @@ class LogReader:
         with suppress(UnknownStream):  # the topic had more partitions
             if await self._copies.predecessor(await self._cluster.bounds(gap.stream, None)) is None:
                 return
-        topic = topic_name(gap.stream)
+        topic = topic_of(gap.stream)
         self._copies.warn(
             f"predecessor of {topic}",
             f"the replay of {topic} omits the history from before it was recreated:"

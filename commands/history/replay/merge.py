@@ -28,8 +28,8 @@ from cute_logger.client.models.log import (
     position_after,
     stream_number,
 )
-from cute_logger.client.partitions import stored_name
 from cute_logger.client.record import Record
+from cute_logger.common.partitions import stored_name
 from cute_logger.storage.errors import StorageError
 
 from ...record_filters import Predicate

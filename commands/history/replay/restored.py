@@ -19,6 +19,7 @@ from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.models.log import LogGap, stream_number
 from cute_logger.client.record import Record
 from cute_logger.common.moments import ALL_TIMES
+from cute_logger.common.partitions import partition_name
 
 from ..cluster import Cluster
 from ..source import content_of
@@ -116,7 +117,7 @@ class Restores:
         catalog = trims[0].partition.catalog
         found = [_Successor(catalog.name, each.gap.stream_id, each) for each in trims[1:]]
         if trims[-1].end >= trims[-1].partition.end:  # else no trim has emptied it
-            pattern = f"{catalog.stream}@{catalog.partition}"
+            pattern = partition_name(catalog.stream, catalog.partition)
             with suppress(UnknownStream):
                 live = (await self._cluster.stream(catalog.name)).id
                 if live != trims[-1].gap.stream_id:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from cute_logger.common.partitions import stored_partition
 from cute_logger.replication.api.monitoring.waiting_times import ReadBudget
-from cute_logger.replication.model.partitions import partition_name
 from cute_logger.replication.model.types import GroupInfo, GroupPosition, KafkaMember
 from cute_logger.replication.runtime.steps import next_step
 
@@ -69,7 +69,7 @@ class GroupDetails:
         await self._charge(1 + len(owned))
         topics = {topic for topic, _ in owned}
         visible = {topic for topic in topics if self._caller.may("read", stream=topic)}
-        names = [partition_name(topic, number) for topic, number in owned if topic in visible]
+        names = [stored_partition(topic, number) for topic, number in owned if topic in visible]
         return replace(member, partitions=[*map(self._replica.topics.public_name, names)])
 
     async def _charge(self, rows: int) -> None:

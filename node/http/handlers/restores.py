@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from cute_logger.common.partitions import is_bare
 from cute_logger.replication.model.restores import (
     NO_TOKENS,
     PIECE_ROWS_MAX,
@@ -123,7 +124,7 @@ async def discard_restore(request: Request, query: WriteQuery, body: RunBody) ->
 
 def _checked_stream(body: RunBody) -> str:
     name = checked_name("stream", body.stream, writes=True)
-    if "@" in name:
+    if not is_bare(name):
         raise invalid("stream", f"expected the name of a whole stream, got the partition {name}")
     return name
 

@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.api.monitoring.pairs import whole_name
 from cute_logger.replication.model.open_jobs import JobCounts
-from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.model.types import GroupInfo, GroupPosition, StreamInfo
 from cute_logger.replication.runtime.steps import in_steps
 
@@ -74,7 +74,7 @@ def fold_streams(streams: list[StreamInfo], totals: dict[str, TopicTotals]) -> l
     """Return the streams without each topic's later partitions, and add all to `totals`."""
     kept = []
     for info in streams:
-        topic = base_stream_name(info.name)
+        topic = topic_of(info.name)
         if topic not in totals:
             kept.append(info)
         if isinstance(info.partitions, list):

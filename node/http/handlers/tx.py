@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from cute_logger.replication.model.partitions import base_stream_name
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.model.types import (
     Append,
     DoneJobs,
@@ -129,7 +129,7 @@ def named_streams(request: Request, raw: bytes) -> list[str]:
 
 def requested_streams(request: Request) -> list[str]:
     """Return each stream that a transaction appends to, once and without its partition."""
-    return sorted(set(map(base_stream_name, appended_streams(request))))
+    return sorted(set(map(topic_of, appended_streams(request))))
 
 
 async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx) -> web.Response:

@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from cute_logger.replication.model.partitions import split_partition
+from cute_logger.common.partitions import split_partition
 
 _PASSES_MAX: Final = 10
 """Maximum number of balancing passes over members whose subscriptions differ."""

@@ -19,6 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.api.group_metadata import GroupMetadataStore
 from cute_logger.replication.model.group_metadata import (
     TOPIC_BYTES,
@@ -26,7 +27,6 @@ from cute_logger.replication.model.group_metadata import (
     GroupMetadata,
     MemberRow,
 )
-from cute_logger.replication.model.partitions import base_stream_name
 
 from ...requests.budgets import Budget
 from ...requests.problems import Problem
@@ -156,7 +156,7 @@ class ConsumerGroup:
             state, matches = member.state, self._matches.get(member.pattern)
             key: object = state.topics, member.pattern
             if state.pattern and matches is None:
-                key, matches = member, tuple(map(base_stream_name, state.target))
+                key, matches = member, tuple(map(topic_of, state.target))
             if key not in found:
                 found[key] = {*state.topics, *(matches or ())}, []
             found[key][1].append(member)

@@ -12,8 +12,8 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from cute_logger.common.partitions import split_partition
 from cute_logger.replication.model.group_metadata import Claim, ConsumerState
-from cute_logger.replication.model.partitions import split_partition
 
 Owned: TypeAlias = set[tuple[int, int]]
 """Partitions as a client names them: the topic's number and the partition's index."""

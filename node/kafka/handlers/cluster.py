@@ -7,8 +7,8 @@ from functools import partial
 from itertools import accumulate, compress
 from typing import Final
 
+from cute_logger.common.partitions import stored_partition
 from cute_logger.replication.errors import LimitReached, NoLeader, NotLeader, OutcomeUnknown
-from cute_logger.replication.model.partitions import partition_name
 from cute_logger.replication.runtime.steps import in_steps, next_step, sorted_in_steps
 
 from ...requests.writes.late_writes import LateWrite, check_on_leader
@@ -245,7 +245,7 @@ def _describe_topic(
     if not count:
         return topic | {"error": uncreated.get(name, UNKNOWN_TOPIC_OR_PARTITION)}
     topic["id"] = broker.topics.id_of(name)
-    epochs = (broker.topics.leader_epoch(partition_name(name, index)) for index in range(count))
+    epochs = (broker.topics.leader_epoch(stored_partition(name, index)) for index in range(count))
     topic["partitions"] = [
         partition | {"index": index, "leader_epoch": epoch} for index, epoch in enumerate(epochs)
     ]

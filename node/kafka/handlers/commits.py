@@ -7,9 +7,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from cute_logger.common.partitions import split_partition, stored_partition
 from cute_logger.replication.errors import ReplicationError, StreamReplaced
 from cute_logger.replication.model.group_metadata import Committer
-from cute_logger.replication.model.partitions import partition_name, split_partition
 from cute_logger.replication.runtime.steps import next_step
 
 from ...requests.problems import Problem
@@ -100,7 +100,7 @@ class _CommitRequest:
         """Record an offset's outcome. The engine calls this, so it must not raise."""
         call = self._call
         if isinstance(outcome, StreamReplaced) and call.fields["generation"] < 0:
-            stream = partition_name(topic, partition["index"])
+            stream = stored_partition(topic, partition["index"])
             entry["error"] = _check_divergent_epoch(call, stream, partition["leader_epoch"])
         elif isinstance(outcome, Exception):
             entry["error"] = group_refusal_of(outcome, TOPIC_AUTHORIZATION_FAILED).number

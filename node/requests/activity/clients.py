@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from cute_logger.replication.model.partitions import base_stream_name
+from cute_logger.common.partitions import topic_of
 
 from .summary import STREAM_CHARS_MAX, UNAVAILABLE, AccessKind, RequestSummary, Sender
 
@@ -71,7 +71,7 @@ class ClientTable:
                 usage.last_error = code
 
     def _count(self, request: RequestSummary, stream: str, access: AccessKind) -> Usage:
-        whole_stream = base_stream_name(stream[:STREAM_CHARS_MAX])
+        whole_stream = topic_of(stream[:STREAM_CHARS_MAX])
         key = request.caller.name, request.sender, whole_stream, access
         try:
             usage = self.rows[key]

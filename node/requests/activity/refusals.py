@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from cute_logger.replication.model.partitions import base_stream_name
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.runtime import clock
 
 from ..admission.access import STRANGER, Caller
@@ -54,7 +54,7 @@ class Refusals:
         for requested, code in request.errors:
             if code in _NOT_COUNTED:
                 continue
-            stream = base_stream_name(requested[:STREAM_CHARS_MAX])
+            stream = topic_of(requested[:STREAM_CHARS_MAX])
             self._counts_for(request.caller, stream, code)[code] += 1
             if code not in EXPECTED:
                 self._log(request, stream, code)

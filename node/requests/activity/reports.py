@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cute_logger.common.client_report import ClientReport, ClientUse, CountingNode
-from cute_logger.replication.model.partitions import base_stream_name
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.runtime.steps import in_steps
 
 from .clients import ClientTable, RowKey, Usage
@@ -56,7 +56,7 @@ def _unsent_row(response: UnsentResponse) -> tuple[RowKey, Usage]:
     """Return a row with only the unsent bytes, to add to that of the request's first stream."""
     request = response.request.for_first_stream()
     access = request.access if request.streams else "other"
-    stream = "" if access == "other" else base_stream_name(*request.streams)
+    stream = "" if access == "other" else topic_of(*request.streams)
     began_at = time.time() - (time.perf_counter() - request.began)
     usage = Usage(last_at=began_at, unsent_bytes=response.size)
     return (request.caller.name, request.sender, stream, access), usage
@@ -64,7 +64,7 @@ def _unsent_row(response: UnsentResponse) -> tuple[RowKey, Usage]:
 
 def _overlap(wanted: str, used: str) -> bool:
     """Return whether two names or patterns can select the same stream."""
-    wanted, used = base_stream_name(wanted), base_stream_name(used)
+    wanted, used = topic_of(wanted), topic_of(used)
     if not used or wanted.startswith("_") != used.startswith("_"):
         return False
     if "*" not in used:

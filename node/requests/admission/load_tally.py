@@ -10,7 +10,7 @@ from typing import Final
 
 from ....common.health.load import NEAR, heaviest
 from ....common.health.model import Overload, SlotUsage
-from ....replication.model.partitions import base_stream_name
+from ....common.partitions import topic_of
 
 DELAYED_S: Final = 1.0
 """Time in a queue from which a request counts as delayed."""
@@ -96,5 +96,5 @@ def _heaviest(amounts: Counter[str | None]) -> dict[str, int]:
     """Return the streams with the largest amounts, each together with its partitions."""
     totals: Counter[str] = Counter()
     for name, amount in amounts.items():
-        totals[base_stream_name(name or "")] += amount
+        totals[topic_of(name or "")] += amount
     return heaviest(totals)

@@ -18,9 +18,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from cute_logger.common.partitioners import partition_of
+from cute_logger.common.partitions import stored_partition
 from cute_logger.replication.api.decoder import HEAVY
 from cute_logger.replication.errors import IdempotencyConflict, PartitionRequired, Refused
-from cute_logger.replication.model.partitions import partition_name
 from cute_logger.replication.model.types import (
     Append,
     Routing,
@@ -99,7 +99,7 @@ async def route_append(replica: Replica, append: Append, timeout_s: float) -> Ap
     numbers = await partition_numbers(replica, append, routing)
     if len(numbers) > 1:
         raise topics.partition_required(topic, SEVERAL_PARTITIONS)
-    return replace(append, stream=partition_name(topic, numbers.pop()), routing=routing)
+    return replace(append, stream=stored_partition(topic, numbers.pop()), routing=routing)
 
 
 async def partition_numbers(replica: Replica, append: Append, routing: Routing) -> set[int]:
@@ -237,13 +237,15 @@ def _split(append: Append, routing: Routing) -> list[Append]:
     all_rows = _rows_of(append)
     numbers = _numbers_of(all_rows, routing)
     if len(set(numbers)) == 1:
-        return [replace(append, stream=partition_name(append.stream, numbers[0]), routing=routing)]
+        return [
+            replace(append, stream=stored_partition(append.stream, numbers[0]), routing=routing)
+        ]
     by_number: dict[int, list[Row]] = defaultdict(list)
     for number, row in zip(numbers, all_rows, strict=True):
         by_number[number].append(row)
     batches = [
         Append(
-            partition_name(append.stream, number),
+            stored_partition(append.stream, number),
             encode_rows(rows),
             len(rows),
             max(map(row_size, rows)),

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from math import inf
 from typing import Literal, TypeAlias
 
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.errors import NoLeader, NotCaughtUp
-from cute_logger.replication.model.partitions import base_stream_name
 from cute_logger.replication.runtime import clock
 
 from ..problems import Problem
@@ -41,7 +41,7 @@ def check_streams(write: Write, streams: Iterable[str], *, effect: Effect = "any
     for stream in streams:
         if not write.caller.may("write", stream=stream):
             continue  # the write is forbidden, and its refusal must not reveal what exists
-        since = max(write.stalled_at, own.get(base_stream_name(stream), -inf))
+        since = max(write.stalled_at, own.get(topic_of(stream), -inf))
         if changes.was_deleted(stream, since):
             raise LateWrite(f"stream {stream} may have been deleted since")
         is_newer = changes.was_replaced if effect == "alters" else changes.was_created

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from cute_logger.common.dead_letters import UNVERIFIED_ORIGIN
-from cute_logger.replication.model.partitions import base_stream_name
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication.runtime.steps import in_steps
 
 from ..admission.access import Access, Caller
@@ -23,7 +23,7 @@ async def is_origin_trusted(access: Access, caller: Caller, stream: str, origin:
     """Return whether `caller` may resend any letter of `stream` to `origin`. Raises NotReady."""
     if access.is_open or not caller.has_all_streams:  # its patterns have chosen the destinations
         return True
-    if base_stream_name(stream) == f"{base_stream_name(origin)}.dead":
+    if topic_of(stream) == f"{topic_of(origin)}.dead":
         return True
     async for step in in_steps(access.callers(), _TOKENS_PER_STEP):
         writers = (each for each in step if each.may("write", stream=stream))
@@ -34,7 +34,7 @@ async def is_origin_trusted(access: Access, caller: Caller, stream: str, origin:
 
 def unverified_origin(stream: str, origin: str) -> Problem:
     """Return the refusal of one letter. After `forbidden`, clients skip all of its origin."""
-    streams = f"{base_stream_name(stream)},{base_stream_name(origin)}"
+    streams = f"{topic_of(stream)},{topic_of(origin)}"
     detail = (
         f"the letter may be forged: {origin} does not have its job, and a token that may write to"
         f" {stream} may not write there. If the letter is real, resend it with a token that names"

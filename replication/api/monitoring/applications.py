@@ -10,8 +10,8 @@ from typing import Final
 
 from cute_logger.common.health.model import Finding
 
+from ....common.partitions import is_global_order
 from ...engine.engine import Engine
-from ...model.patterns import is_global_order
 from ...model.types import GroupPosition
 from ...runtime import clock
 from ...runtime.steps import in_steps, next_step

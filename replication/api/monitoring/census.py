@@ -11,9 +11,9 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final
 
+from ....common.partitions import is_global_order, topic_of
 from ...engine.engine import Engine
-from ...model.partitions import base_stream_name, partitions_of
-from ...model.patterns import is_global_order
+from ...model.partitions import partitions_of
 from ...state.positions import Position
 from ...state.stream import Stream
 from ..pattern_groups import PatternGroups
@@ -90,7 +90,7 @@ class Census:
     def add_streams(self) -> Iterator[int]:
         streams = self._machine.streams
         for name in list(streams):
-            if name == base_stream_name(name) and name in streams:
+            if name == topic_of(name) and name in streams:
                 records, size_bytes = stream_totals(streams, name)
                 self.records[name] = records
                 self.largest.add(name, size_bytes)

@@ -6,8 +6,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
 
+from ....common.partitions import is_global_order
 from ...engine.engine import Engine
-from ...model.patterns import is_global_order
 from ...runtime.steps import next_step
 from ..jobs import Jobs
 from ..pattern_groups import REFRESH_CPU_S, REFRESH_S, PatternGroups

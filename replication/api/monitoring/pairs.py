@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ...model.partitions import base_stream_name, partitions_of
-from ...model.patterns import is_global_order
+from ....common.partitions import is_global_order, topic_of
+from ...model.partitions import partitions_of
 from ...state.machine import StateMachine
 
 
@@ -17,7 +17,7 @@ class Pair(NamedTuple):
 
 def whole_name(position_name: str) -> str:
     """Return the `Pair.stream` of a position in a partition or on a pattern."""
-    return position_name if is_global_order(position_name) else base_stream_name(position_name)
+    return position_name if is_global_order(position_name) else topic_of(position_name)
 
 
 def position_names(machine: StateMachine, whole: str) -> list[str]:

@@ -18,6 +18,7 @@ from typing import Final, TypeAlias
 from cute_logger.common.rate_limit import rate_limited
 from cute_logger.storage.batches.batch import Batch
 
+from ....common.partitions import order_patterns
 from ...errors import NotReady
 from ...model.partitions import partitions_of
 from ...model.patterns import compile_patterns
@@ -180,7 +181,9 @@ class RemovalWatcher:
         matching = []
         async for names in in_steps(removal.patterns, _PATTERNS_PER_STEP):
             matching += [
-                name for name in names if compile_patterns(name[1:]).match(removal.stream.name)
+                name
+                for name in names
+                if compile_patterns(order_patterns(name)).match(removal.stream.name)
             ]
         rows = ((name, *row) for name in matching for row in removal.patterns[name].items())
         async for step in in_steps(rows, _POSITIONS_PER_STEP):

@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from ...model.partitions import partition_name, partitions_of
+from ....common.partitions import order_patterns, stored_partition
+from ...model.partitions import partitions_of
 from ...model.patterns import compile_patterns
 from ...state.machine import StateMachine
 from ...state.positions import Position
@@ -44,7 +45,7 @@ class Coverage:
     def load(self, topic: str) -> Iterator[int]:
         """Examine a topic once, and yield the work in rows. The state may change at each yield."""
         streams = self._machine.streams
-        if topic in self._topics or partition_name(topic, 1) not in streams:
+        if topic in self._topics or stored_partition(topic, 1) not in streams:
             return
         if not self._topics:
             yield from self._load_patterns()
@@ -97,7 +98,7 @@ class Coverage:
         pattern_names = self._patterns.get(group, ())
         if first is None or self._is_kafka(group, first) or len(pattern_names) > PATTERNS_MAX:
             return
-        patterns = [compile_patterns(name[1:]) for name in pattern_names]
+        patterns = [compile_patterns(order_patterns(name)) for name in pattern_names]
         if any(pattern.match(topic) for pattern in patterns):
             return
         for name in partitions:

@@ -16,12 +16,14 @@ from time import thread_time
 from typing import Final, NamedTuple, TypeAlias
 
 from cute_logger.common.moments import due_header, due_ms
+from cute_logger.common.partitions import order_patterns
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.errors import StorageError
 
+from ....common.partitions import is_global_order
 from ...engine.engine import Engine
 from ...errors import ReplicationError
-from ...model.patterns import compile_patterns, is_global_order
+from ...model.patterns import compile_patterns
 from ...runtime import clock
 from ...runtime.steps import next_step
 from ...state.positions import Position
@@ -179,7 +181,7 @@ class WaitingTimes:
             _remember(self._found, (name, cursor), known)
             return known
         async with budget.reading():
-            selection = await self._reads.order.prepare(compile_patterns(name[1:]))
+            selection = await self._reads.order.prepare(compile_patterns(order_patterns(name)))
             if selection.appended_index < cursor.entry:
                 return None
             return await self._join_search(name, cursor)
@@ -209,7 +211,7 @@ class WaitingTimes:
 
     async def _search(self, name: str, cursor: GlobalPosition) -> Unprocessed | None:
         order = self._reads.order
-        selection = await order.prepare(compile_patterns(name[1:]))
+        selection = await order.prepare(compile_patterns(order_patterns(name)))
         last_index = order.applied_index
         self._admit_search(len(await appended_after(selection, cursor.entry - 1)))
         merge = await order.merge(selection, cursor, last_index, bytes_max=1)

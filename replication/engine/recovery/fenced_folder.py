@@ -8,6 +8,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import chain
 
+from ....common.partitions import topic_of
 from ....storage.batches.batch import Batch
 from ....storage.errors import CorruptBatch
 from ....storage.filesystem import OS_FILES, FileSystem
@@ -17,7 +18,7 @@ from ....storage.inspection.stopped_folder import StoppedFolder
 from ....storage.segments.names import STORE_SUFFIX, generation_of
 from ....storage.segments.store import Store
 from ...config import ReplicaConfig
-from ...model.partitions import base_stream_name, partitions_of
+from ...model.partitions import partitions_of
 from ...streams.inspection.export import shared_until
 from ...streams.inspection.known_history import KnownHistory
 from ...streams.inspection.survey import survey
@@ -181,7 +182,7 @@ def _count_unshared_records(
 
 def _describe_counts(counts: Mapping[str, int], streams: Container[str]) -> Iterator[str]:
     """Yield the count for each stream, summed over its partitions: one export covers them all."""
-    for whole in sorted(set(map(base_stream_name, counts))):
+    for whole in sorted(set(map(topic_of, counts))):
         names = partitions_of(streams, whole)
         of = f" ({len(names)} partitions)" if len(names) > 1 else ""
         yield f"{sum(counts.get(name, 0) for name in names)} of {whole}{of}"

@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from ...model.partitions import base_stream_name, partitions_of
+from ....common.partitions import topic_of
+from ...model.partitions import partitions_of
 from ...runtime import clock
 from ...state.commands import AlterStream, DeleteStream
 from ...state.idle_streams import is_deletion_candidate, is_idle, streams_in_use
@@ -67,7 +68,7 @@ class IdleDeletions:
         stream = self._machine.streams.get(name)
         if stream is None or DELETE_IDLE not in stream.config:
             return False
-        first = self._machine.streams.get(base_stream_name(name), stream)
+        first = self._machine.streams.get(topic_of(name), stream)
         self._used_until[first] = max(until_ms, self._used_until.get(first, 0))
         return True
 

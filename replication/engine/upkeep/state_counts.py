@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from ...model.partitions import split_partition
+from ....common.partitions import split_partition
 from ...runtime import clock
 from ...state.machine import StateMachine
 from ...state.stream import Stream

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from ....common.partitions import order_patterns
 from ...model.patterns import Patterns, compile_patterns
 from ...model.types import CommitReceipt, GroupPosition
 from ..stream import Stream
@@ -36,5 +37,5 @@ def with_lag[P: (GroupPosition, CommitReceipt)](
     With the applied index the lag would never reach 0, since every commit is itself an entry.
     """
     done = position.offset or 0
-    end = max(done, last_index(compile_patterns(position.stream[1:])))
+    end = max(done, last_index(compile_patterns(order_patterns(position.stream))))
     return replace(position, high_watermark=end, lag=end - done)

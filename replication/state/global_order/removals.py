@@ -16,7 +16,7 @@ import msgspec
 
 from cute_logger.storage.numbers import Number
 
-from ...model.partitions import base_stream_name
+from ....common.partitions import topic_of
 from ...model.patterns import Patterns
 from ..stream import Stream
 
@@ -110,7 +110,7 @@ class Removals:
 
     def _add_to_family(self, removal: Removal) -> bool:
         """Merge an evicted deletion into its family; return False if there is no room for that."""
-        name = base_stream_name(removal.name)
+        name = topic_of(removal.name)
         known = self._families.get(_first_word(name))
         if known is None and len(self._families) >= FAMILIES_MAX:
             return False

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from ....common.partitions import topic_of
 from ....storage.batches.batch import Batch, build_batch
 from ...errors import InvalidRequest, Refused, Throttled
-from ...model.partitions import base_stream_name
 from ...model.restores import PartitionOutline, RestoreProgress, SavedBatch
 from ...model.types import StreamInfo
 from ..batch_writer import BuiltBatches
@@ -24,7 +24,7 @@ def begin_restore(
     state: ReplicatedState, command: BeginRestore, index: int, term: int
 ) -> RestoreProgress | Refused:
     name, outline = command.name, command.outline
-    if base_stream_name(name) != name:
+    if topic_of(name) != name:
         return partition_refusal(name)
     if restored_stream(state.streams, name, outline.source) is not None:
         return RestoreProgress(True, [each.end for each in outline.partitions])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ....common.partitions import stored_partition, topic_of
 from ... import levels
 from ...errors import (
     ConditionFailed,
@@ -12,7 +13,7 @@ from ...errors import (
     unknown_stream,
 )
 from ...model.epochs import Epochs, EpochStart
-from ...model.partitions import base_stream_name, partition_name, partitions_of, why_not_fewer
+from ...model.partitions import partitions_of, why_not_fewer
 from ...model.types import StreamConfig, StreamInfo
 from .. import settings as policy
 from ..added_partitions import Addition, compaction_refusal, positions_refusal, shared_indexes
@@ -29,7 +30,7 @@ _STREAM_ROWS = 10
 def create_stream(
     state: ReplicatedState, command: CreateStream, index: int, term: int
 ) -> tuple[StreamInfo, bool] | Refused:
-    if base_stream_name(command.name) != command.name:
+    if topic_of(command.name) != command.name:
         return partition_refusal(command.name)
     stream = state.streams.get(command.name)
     if stream is not None:
@@ -43,7 +44,7 @@ def create_stream(
         )
     for number in range(command.partitions or 1):
         init_stream(
-            state, partition_name(command.name, number), command.config, term, command.timestamp
+            state, stored_partition(command.name, number), command.config, term, command.timestamp
         )
     return describe(state.streams[command.name]), True
 
@@ -101,7 +102,7 @@ def extend_topic(state: ReplicatedState, command: AddPartitions, term: int) -> N
     names = partitions_of(state.streams, command.name)
     old = [state.streams[name] for name in names]
     numbers = range(len(old), command.partitions)
-    added = [partition_name(command.name, number) for number in numbers]
+    added = [stored_partition(command.name, number) for number in numbers]
     for name in added:
         init_stream(state, name, old[0].config, term, command.timestamp)
     if state.feature_level < levels.ADDED_PARTITIONS:
@@ -129,7 +130,7 @@ def delete_stream(
     stream = state.streams.get(command.name)
     if stream is None:
         return unknown_stream(command.name)
-    if base_stream_name(command.name) != command.name:
+    if topic_of(command.name) != command.name:
         return partition_refusal(command.name)
     if policy.is_immutable(stream.config):
         return StreamImmutable(f"stream {command.name} is immutable: it cannot be deleted")
@@ -171,7 +172,7 @@ def alter_stream(
     stream = state.streams.get(command.name)
     if stream is None:
         return unknown_stream(command.name)
-    if base_stream_name(command.name) != command.name:
+    if topic_of(command.name) != command.name:
         return partition_refusal(command.name)
     if (refusal := settings_refusal(stream, command.changes)) is not None:
         return refusal
@@ -200,6 +201,6 @@ def settings_refusal(stream: Stream, changes: StreamConfig) -> Refused | None:
 
 
 def partition_refusal(name: str) -> InvalidRequest:
-    base = base_stream_name(name)
+    base = topic_of(name)
     detail = f"{name} is a partition: create, alter or delete its stream {base} instead"
     return InvalidRequest(detail, field="stream")

@@ -16,7 +16,7 @@ from itertools import permutations
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 
-from ...model.partitions import base_stream_name
+from ....common.partitions import topic_of
 from ...state.stream import Stream
 from .export import Export
 from .known_history import KnownHistory
@@ -86,7 +86,7 @@ def _divergence(own: KnownHistory, committed: int, other: KnownHistory) -> Diver
     if committed in shared and not differs:
         return None
     names = _unshared_partitions(Export(own.folder, until=committed), Export(other.folder))
-    streams = sorted(set(map(base_stream_name, names)))
+    streams = sorted(set(map(topic_of, names)))
     return Divergence(own.survey.path, other.survey.path, streams) if differs or streams else None
 
 

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from cute_logger.common.partitions import stored_name
 from cute_logger.storage.batches.batch import NO_PRODUCER
 from cute_logger.storage.batches.codec import codec_name
 from cute_logger.storage.errors import Damaged
@@ -27,7 +28,7 @@ from cute_logger.storage.segments.offset_index import RELATIVE_OFFSET_MAX
 from cute_logger.storage.wal.frame import FrameKind, WalFrame, decode_vote
 
 from ...errors import BadEntry
-from ...model.partitions import FIRST_SUFFIX, partitions_of
+from ...model.partitions import partitions_of
 from ...raft.members import decode_config
 from ...raft.upstream import COMMAND, MEMBERS, NOOP
 from ...state.commands import decode_commands
@@ -183,7 +184,7 @@ class Dump:
         wanted = [
             stored
             for name in selection.streams
-            for stored in partitions_of(named, name) or [name.removesuffix(FIRST_SUFFIX)]
+            for stored in partitions_of(named, name) or [stored_name(name)]
         ]
         for name in wanted:
             if name not in by_name:

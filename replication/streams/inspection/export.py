@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from itertools import dropwhile, takewhile
 from typing import NamedTuple
 
+from cute_logger.common.partitions import stored_name
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.batches.segment_reference import is_reference, resolve_batches, source_of
@@ -18,7 +19,7 @@ from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from cute_logger.storage.log.state import LogState
 from cute_logger.storage.segments.names import store_path
 
-from ...model.partitions import FIRST_SUFFIX, partitions_of
+from ...model.partitions import partitions_of
 from ...state.stream import Stream
 from ..disk.given_up import given_up_in
 from .dump import UnknownName
@@ -65,7 +66,7 @@ class Export:
         partition ends at its first record that cannot be read, and Damaged is raised at the end.
         """
         streams = self.machine.streams
-        stored = name.removesuffix(FIRST_SUFFIX)
+        stored = stored_name(name)
         if stored not in streams:
             raise UnknownName(f"unknown stream {name}; known streams: {', '.join(sorted(streams))}")
         errors: list[StorageError] = []

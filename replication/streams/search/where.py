@@ -7,7 +7,7 @@ from functools import lru_cache
 
 from cute_logger.common.where import Comparison, Groups, WhereTerm, source_named
 
-from ...model.partitions import base_stream_name
+from ....common.partitions import topic_of
 from ...state.stream import Stream
 from ..indexes.tree_content import value_extractor
 from .comparison import ComparisonTerm
@@ -20,7 +20,7 @@ def sources_in(
     streams: Mapping[str, Stream], stream: Stream, names: Iterable[str]
 ) -> dict[str, str]:
     """Return the source of each name. A partition also knows the index names of the first one."""
-    first = streams.get(base_stream_name(stream.name), stream)
+    first = streams.get(topic_of(stream.name), stream)
     indexes = {name: each.on for name, each in (first.indexes | stream.indexes).items()}
     return {name: source_named(name, indexes) for name in names}
 

@@ -23,7 +23,6 @@ from data_folders.backups import facts
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api.backups import BackupCalls
-from cute_logger.client.partitions import stored_name
 from cute_logger.commands.backup import archiver, catalog, stream_planning
 from cute_logger.commands.backup.archive import Archive, write_piece
 from cute_logger.commands.backup.archiver import Archiver, Diverged
@@ -31,6 +30,7 @@ from cute_logger.commands.backup.location import Folder, UnreachableLocation
 from cute_logger.commands.backup.progress import NO_PROGRESS
 from cute_logger.commands.health.diagnosis import diagnose
 from cute_logger.commands.health.survey import Survey
+from cute_logger.common.partitions import stored_name
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.model.raft_entries import RaftEntries
 from cute_logger.replication.raft.upstream import COMMAND

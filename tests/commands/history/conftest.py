@@ -12,9 +12,9 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.client.api import partial_results
-from cute_logger.client.partitions import first_partition
 from cute_logger.client.record import known_ms
 from cute_logger.commands.history.replay import copies
+from cute_logger.common.partitions import public_name
 from support.command import Finished, cute_here
 from support.parquet import rows_in
 from support.patience import relax
@@ -48,7 +48,7 @@ class Site:
 
     async def append(self, *values: object, stream: str = "logs", at: int = OLD_MS) -> None:
         records = [Record(str(value), key="k", timestamp=known_ms(at)) for value in values]
-        await self.log.produce(first_partition(stream), records, create=True)
+        await self.log.produce(public_name(stream), records, create=True)
 
     async def start(self) -> int:
         return (await self.log.stream("logs")).log_start_offset

@@ -9,7 +9,7 @@ from math import inf
 from typing import Any
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.client.partitions import stored_name
+from cute_logger.common.partitions import stored_name
 
 from ..compare import View, reader
 from ..contents import EPOCH_MS, SPAN_MS

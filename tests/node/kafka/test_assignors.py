@@ -6,17 +6,17 @@ import random
 
 import pytest
 
+from cute_logger.common.partitions import stored_partition
 from cute_logger.node.kafka.groups.assignors import (
     ASSIGNORS,
     Topic,
     assign_ranges,
     assign_uniformly,
 )
-from cute_logger.replication.model.partitions import partition_name
 
 
 def topic(name: str, count: int, subscribers: object) -> Topic:
-    return Topic([partition_name(name, index) for index in range(count)], tuple(subscribers))
+    return Topic([stored_partition(name, index) for index in range(count)], tuple(subscribers))
 
 
 def as_sets(targets: object) -> dict[str, set[str]]:

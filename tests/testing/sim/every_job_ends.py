@@ -19,7 +19,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from cute_logger import AsyncClient, Client, Job, Record
-from cute_logger.client.partitions import stored_name
+from cute_logger.common.partitions import stored_name
 from cute_logger.testing.sim.system.kernel import Process, kernel
 from cute_logger.testing.sim.system.process_state import send_signal
 

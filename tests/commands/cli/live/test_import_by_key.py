@@ -12,11 +12,11 @@ import pytest
 import xxhash
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.client.partitions import first_partition
 from cute_logger.client.transport.links.http import HttpPool, NoResponse
 from cute_logger.commands.cli.transfer import import_
 from cute_logger.commands.cli.transfer.targets import BATCH_RECORDS
 from cute_logger.common.partitioners import HASHES
+from cute_logger.common.partitions import public_name
 from support.command import cute_here
 
 KEYS = [f"k{number}" for number in range(12)]
@@ -98,7 +98,7 @@ async def test_target_with_a_record_is_refused(node: Any, partition: str) -> Non
     url = node.config.http_url
     async with AsyncClient(url) as log:
         await log.create_stream("topic", partitions=3)
-        await log.produce(first_partition(partition), b"there")
+        await log.produce(public_name(partition), b"there")
         done = await cute_here("import", "topic", "--by-key", "--server", url, stdin=lines())
         records = await log.read_log("topic", consistency="linearizable")
     assert (done.code, done.stdout, len(records)) == (1, b"", 1)
@@ -179,9 +179,7 @@ async def test_without_by_key_each_partition_digests_only_its_lines(node: Any) -
         await cute_here("import", "topic", "--server", url, stdin=jsonl(*records))
         for record in records:
             key = f"import-{xxhash.xxh3_128_hexdigest(jsonl(record) + NEWLINE)}"
-            assert (
-                await log.idempotency_receipt(first_partition(record["stream"]), key)
-            ).count == 1
+            assert (await log.idempotency_receipt(public_name(record["stream"]), key)).count == 1
 
 
 async def test_export_that_would_bring_back_an_old_value_is_refused(node: Any) -> None:
