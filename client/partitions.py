@@ -18,3 +18,10 @@ def partition_required(
         f"{topic} is a topic with {count} partitions, and {reason}: use {listed}",
         facts={"stream": topic, "partitions": names},
     )
+
+
+def refuse_offsets(refusal: PartitionRequired, *offsets: object) -> None:
+    """Raise PartitionRequired if a read of the refused topic was given an offset or a stream id."""
+    if any(each is not None for each in offsets):
+        reason = f"{OFFSET_REASON}, as does a stream id. Omit it to cover all, or name one"
+        raise partition_required(refusal.stream, len(refusal.partitions), reason) from None

@@ -22,6 +22,7 @@ EXEMPT: Final = {
     "testing/local_clients.py": "the user in a URL",
     "commands/cli/backup/options.py": "a time in seconds",
     "common/moments.py": "a time in seconds",
+    "commands/ship/positions.py": "a name made safe for another stream",
     "node/service_manager.py": "an abstract socket",
 }
 _MARK: Final = re.compile(r"@[0-9*]*")

@@ -15,28 +15,22 @@ from time import monotonic
 from typing import Any
 
 from ...common.moments import looks_like_seconds
-from ...common.partitions import order_name
 from ..aio.iterators import each_record
 from ..api.groups import GroupCalls
 from ..api.read_options import to_epoch_ms
 from ..api.reads import PAGE_BYTES
 from ..api.record_filter import record_filter
-from ..consumer.consumer import Consumer, Start, starts_at_end
 from ..errors import CuteError
-from ..models.groups import Lease
 from ..models.log import LogPage
 from ..parameters.arguments import (
     checked_count,
-    checked_group,
     checked_min_index,
     checked_patterns,
-    checked_position,
 )
 from ..parameters.signatures import same_parameters_as
 from ..record import Record
 from ..record_memory import emptied_on_failure
 from ..tail.tail import PROGRESS_S, OnGap
-from .consumer import LogConsumer
 from .options import Headers, LogOptions, Streams, end_time_ms
 from .pages import LogIterator, LogPages, ReadPages, in_pieces, in_time_range
 from .source import PageSource
@@ -256,7 +250,7 @@ class LogCalls(GroupCalls):
         seconds. Store its `cursor` too, or a restart may get a Gap for records that did not match.
         A quiet reader also gets such a page once 10,000 other streams have been deleted.
         """
-        options = replace(_tail_options(streams, after, key, headers, cluster), timestamp=timestamp)
+        options = replace(tail_options(streams, after, key, headers, cluster), timestamp=timestamp)
         options = replace(
             options,
             wanted=record_filter(contains, ignore_case, where, level, excludes),
@@ -307,47 +301,6 @@ class LogCalls(GroupCalls):
         """
         return each_record(in_pieces(self.tail_log_pages(*args, **options)))
 
-    def consume_log(
-        self,
-        streams: Streams,
-        *,
-        group: str,
-        member: str | None = None,
-        key: bytes | str | None = None,
-        headers: Headers | None = None,
-        on_gap: OnGap = "raise",
-        start: Start = "earliest",
-        until_empty: bool = False,
-        after: int | None = None,
-    ) -> Consumer:
-        """Return a consumer of many streams in the order of their commits; see `Consumer`.
-
-        The group has one position for them all, named `@` and the sorted patterns; with other
-        patterns it starts over. `member`, `start`, `until_empty` and `after` are as in `consume`,
-        the rest as in `read_log_pages`.
-        """
-        patterns = checked_patterns(streams)
-        position = checked_position(order_name(patterns))
-        options = _tail_options(patterns, 0, key, headers, None)
-        options = replace(options, min_index=checked_min_index(after), splits_entries=True)
-        LogPages(self._followed_pages, options, on_gap)  # checks the arguments
-
-        def new_reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:
-            first = replace(options, after=lease.offset or 0, within=within, cluster=lease.cluster)
-            first = replace(first, began=began, wait_ms=POLL_MS if waits else 0)
-            return LogPages(self._followed_pages, first, on_gap)
-
-        return LogConsumer(
-            self,
-            new_reader,
-            self._leave_node,
-            checked_group(group),
-            position,
-            member,
-            starts_at_end=starts_at_end(start),
-            until_empty=until_empty,
-        )._with_on_gap(on_gap)
-
     async def _followed_pages(
         self, options: LogOptions, on_gap: OnGap = "raise"
     ) -> AsyncGenerator[LogPage]:
@@ -388,7 +341,7 @@ def _time_bound_ms(name: str, moment: int | str | datetime | None) -> int | None
     return ms
 
 
-def _tail_options(
+def tail_options(
     streams: Streams,
     after: int | str,
     key: bytes | str | None,

@@ -62,8 +62,8 @@ async def find_omission(
                 f" with --generation {heads[needed - 1].generation} instead of --lost"
             )
         return (
-            f"history has records of {partition_name(stream, needed - 1)}, so expected {needed} partitions, got"
-            f" {found}. {advice}"
+            f"history has records of {partition_name(stream, needed - 1)}, so expected"
+            f" {needed} partitions, got {found}. {advice}"
         )
     for number, head in heads.items():
         if await _has_diverged(client, partitions[number], head):

@@ -251,7 +251,8 @@ class ImportRun:
             raise click.ClickException(
                 f"{unrouted}. In a compacted topic, later values and tombstones would then not"
                 " replace them. To send each key to its partition, use --by-key for an empty topic,"
-                f" or `cute produce`. To fill only the first partition, name {public_name(self._stream)}"
+                f" or `cute produce`. To fill only the first partition, name"
+                f" {public_name(self._stream)}"
             )
         print_note(f"{unrouted}. {BY_KEY_ADVICE}")
 

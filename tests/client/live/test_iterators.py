@@ -181,7 +181,7 @@ async def test_tail_beyond_the_end_is_refused_at_once(log: AsyncClient, key: str
 async def test_filtered_tails_report_their_position(log: AsyncClient, monkeypatch) -> None:
     monkeypatch.setattr(calls, "PROGRESS_S", 0)
     monkeypatch.setattr(tail, "PROGRESS_S", 0)
-    monkeypatch.setattr("cute_logger.client.async_client.POLL_MS", 10)
+    monkeypatch.setattr("cute_logger.client.global_order.tails.POLL_MS", 10)
     async with aclosing(log.tail_log_pages("s", key="rare")) as pages:
         cursor = (await anext(pages)).cursor
     async with aclosing(log.tail_pages("s", 0, key="rare", progress=True)) as pages:

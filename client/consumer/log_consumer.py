@@ -18,12 +18,12 @@ from dataclasses import replace
 from typing import Any
 
 from ..api.groups import GroupCalls
-from ..consumer.consumer import Consumer, Progress
 from ..errors import CuteError
+from ..global_order.pages import LogPages
 from ..models.groups import Lease
 from ..models.log import LogPage, position_after
 from ..record import Record
-from .pages import LogPages
+from .consumer import Consumer, Progress
 
 SKIP_S = 2.0
 """Timeout for advancing past records that do not match the filter, when the consumer's `with` block

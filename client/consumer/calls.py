@@ -1,0 +1,133 @@
+"""The calls that read for a group, from its committed position on."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Literal, get_args
+
+from ...common.partitions import order_name
+from ..api.jobs import JobCalls
+from ..global_order.calls import POLL_MS, tail_options
+from ..global_order.options import Headers, Streams
+from ..global_order.pages import LogPages
+from ..global_order.tails import TailCalls
+from ..models.groups import Lease
+from ..parameters.arguments import (
+    checked_choice,
+    checked_group,
+    checked_min_index,
+    checked_patterns,
+    checked_position,
+    checked_stream,
+)
+from ..tail.tail import OnGap, Tail
+from .consumer import Consumer, Start, starts_at_end
+from .log_consumer import LogConsumer
+from .partition_consumer import PartitionConsumer
+from .topic_consumer import TopicConsumer
+
+
+class ConsumerCalls(JobCalls, TailCalls):
+    """The part of `AsyncClient` that creates consumers."""
+
+    def consume(
+        self,
+        stream: str,
+        *,
+        group: str,
+        member: str | None = None,
+        on_gap: OnGap = "raise",
+        start: Start = "earliest",
+        until_empty: bool = False,
+        after: int | None = None,
+        partition: Literal["all"] | None = None,
+    ) -> Consumer:
+        """Return a consumer of `stream` that starts at `group`'s committed offset; see `Consumer`.
+
+        Use it in a `with` block. `member` names one process: a new consumer of the same name
+        replaces the older one at once. A consumer without a name, or with another name, waits until
+        the active one ends. The default name is `HOST:PID:RANDOM`. `on_gap` is as in `tail`.
+
+        `start` applies to a group without an offset: with "latest" it skips the existing records.
+        The start is committed before the first record, also on an empty stream.
+        With `until_empty` the loop ends at the end of the stream, instead of waiting there.
+        `after` is as in `read_page`.
+
+        On a topic, the consumer takes the records of all partitions, also added ones, in the order
+        of their commits, and each has its `stream`. It continues from the group's offsets. Once
+        the group has an offset in the topic, its other partitions start at their beginning, even
+        with `start="latest"`. A name such as `orders@0` means that partition alone.
+
+        Entering the block raises PartitionRequired if the group has an offset only in the first
+        partition although others have records, or if another member holds only some partitions.
+        With `partition="all"` the consumer reads those records, and waits for that member.
+        """
+        name = checked_stream(stream)
+        min_index = checked_min_index(after)
+
+        def open_tail(lease: Lease, **options: Any) -> Tail:
+            return self._new_tail(
+                lease.stream,
+                None,
+                on_gap,
+                lease.stream_id,
+                lease.offset,
+                min_index=min_index,
+                **options,
+            )
+
+        async def end_offset(lease: Lease) -> int:
+            return await self.offset_at(lease.stream, "latest", consistency="local", after=after)
+
+        checked_choice("on_gap", on_gap, get_args(OnGap))
+        topic = self._topic_for(name, group, partition, min_index)
+        find_end = end_offset if starts_at_end(start) else None
+        if topic is None:
+            group = checked_group(group)
+            return PartitionConsumer(
+                self, open_tail, group, name, member, end=find_end, until_empty=until_empty
+            )._with_on_gap(on_gap)
+        return TopicConsumer(
+            self, topic, open_tail, member, end=find_end, until_empty=until_empty
+        )._with_on_gap(on_gap)
+
+    def consume_log(
+        self,
+        streams: Streams,
+        *,
+        group: str,
+        member: str | None = None,
+        key: bytes | str | None = None,
+        headers: Headers | None = None,
+        on_gap: OnGap = "raise",
+        start: Start = "earliest",
+        until_empty: bool = False,
+        after: int | None = None,
+    ) -> Consumer:
+        """Return a consumer of many streams in the order of their commits; see `Consumer`.
+
+        The group has one position for them all, named `@` and the sorted patterns; with other
+        patterns it starts over. `member`, `start`, `until_empty` and `after` are as in `consume`,
+        the rest as in `read_log_pages`.
+        """
+        patterns = checked_patterns(streams)
+        position = checked_position(order_name(patterns))
+        options = tail_options(patterns, 0, key, headers, None)
+        options = replace(options, min_index=checked_min_index(after), splits_entries=True)
+        LogPages(self._followed_pages, options, on_gap)  # checks the arguments
+
+        def new_reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:
+            first = replace(options, after=lease.offset or 0, within=within, cluster=lease.cluster)
+            first = replace(first, began=began, wait_ms=POLL_MS if waits else 0)
+            return LogPages(self._followed_pages, first, on_gap)
+
+        return LogConsumer(
+            self,
+            new_reader,
+            self._leave_node,
+            checked_group(group),
+            position,
+            member,
+            starts_at_end=starts_at_end(start),
+            until_empty=until_empty,
+        )._with_on_gap(on_gap)
