@@ -24,7 +24,7 @@ from .errors import InvalidRequest, OffsetTrimmed, UnknownStream
 
 if TYPE_CHECKING:
     from .async_client import AsyncClient
-    from .models.streams import StreamInfo
+    from .models.descriptions import StreamInfo
     from .record import Record
 
 RANGES_MAX: Final = 256

@@ -49,6 +49,7 @@ from .models.cluster import ClusterInfo, LimitInfo, NodeInfo
 from .models.conditions import NoMatch, NoMatchAny, Unchanged
 from .models.counts import Count, Counts
 from .models.dead_letters import DeadLetter
+from .models.descriptions import StreamInfo
 from .models.groups import (
     CommitReceipt,
     GroupInfo,
@@ -65,7 +66,7 @@ from .models.groups import (
 from .models.indexes import IndexInfo, QueryResult, SearchPage
 from .models.jobs import JobInfo
 from .models.log import LogGap, LogPage
-from .models.streams import Page, Receipt, StreamInfo
+from .models.streams import Page, Receipt
 from .models.tokens import TokenInfo
 from .producer.producer import BatchingProducer
 from .record import Record

@@ -14,7 +14,7 @@ from typing import Self
 from ...common.health.status import is_starting_alone
 from ..errors import BatchTooLarge, ClusterUnreachable, CuteError, RecordTooLarge, Unavailable
 from ..models.cluster import ClusterInfo, cluster_from
-from ..models.streams import stream_info_from
+from ..models.descriptions import stream_info_from
 from ..parameters.arguments import (
     checked_application_name,
     checked_choice,

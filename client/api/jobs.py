@@ -9,9 +9,10 @@ from typing import Literal
 
 from ...common.partitions import is_partition
 from ..errors import PartitionRequired
+from ..models.descriptions import StreamInfo
 from ..models.groups import GroupPosition
 from ..models.jobs import JobInfo, jobs_from
-from ..models.streams import Page, StreamInfo
+from ..models.streams import Page
 from ..parameters.arguments import checked_count, checked_group, checked_stream
 from ..protocol import wire
 from ..transport.calls.retry import Backoff

@@ -11,9 +11,7 @@ from ...common.partitions import partition_name
 from ..errors import (
     PartitionRequired,
 )
-from ..models.streams import (
-    stream_info_from,
-)
+from ..models.descriptions import stream_info_from
 from ..parameters.arguments import (
     checked_choice,
     checked_count,

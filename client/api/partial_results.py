@@ -24,8 +24,9 @@ from ...common.partitions import is_partition, public_name, stored_name, topic_o
 from ..errors import CuteError, Gap, OffsetTrimmed, Refused, UnknownStream
 from ..host.loggers import get_logger
 from ..models.conditions import Removal
+from ..models.descriptions import StreamInfo, stream_info_from
 from ..models.log import LogPage, log_page_from
-from ..models.streams import Page, StreamInfo, parse_page, stream_info_from
+from ..models.streams import Page, parse_page
 from ..protocol import wire
 from ..transport.caller import ClusterCaller
 from ..transport.calls.call import Call

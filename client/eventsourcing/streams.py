@@ -17,7 +17,7 @@ from ...common.partitions import public_name, stored_name
 from ..api.partial_results import RETENTION
 from ..api.read_options import PAGE_RECORDS
 from ..errors import BeyondHighWatermark, ClientUnusable, CuteError, Forbidden, UnknownStream
-from ..models.streams import StreamInfo
+from ..models.descriptions import StreamInfo
 from ..record import Record
 from ..sync_client import Client
 from .failures import translate_errors

@@ -19,7 +19,7 @@ from itertools import groupby, islice
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import CuteError
 from cute_logger.client.internal import require_latest_state
-from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.protocol.wire import PATTERN
 from cute_logger.common.partitions import stored_name, topic_of
 from cute_logger.replication.model.partitions import partitions_of

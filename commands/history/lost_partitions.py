@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import OffsetTrimmed
-from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.common.partitions import partition_name, public_name
 
 from ..admin.state_streams import is_compacted

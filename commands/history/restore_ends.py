@@ -14,8 +14,8 @@ import msgspec
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import Forbidden, UnknownStream
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.models.log import stream_number
-from cute_logger.client.models.streams import StreamInfo
 from cute_logger.common.partitions import public_name
 
 from .catalog import Commit

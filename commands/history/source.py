@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import LeaseLost, OffsetTrimmed
 from cute_logger.client.internal import caller_of, default_timeout_s
-from cute_logger.client.models.streams import Page, StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo
+from cute_logger.client.models.streams import Page
 from cute_logger.client.record import Record
 from cute_logger.client.transport.calls.transfer_size import TransferSize
 from cute_logger.common.partitions import public_name

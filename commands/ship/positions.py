@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from cute_logger.client.errors import InvalidRequest, Refused, StreamExists, UnknownStream
 from cute_logger.client.models.conditions import Unchanged
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.models.groups import TxAppend
-from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.record import Record
 from cute_logger.client.sync_client import Client
 from cute_logger.common.partitions import public_name, stored_name

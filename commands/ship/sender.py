@@ -19,7 +19,7 @@ from cute_logger.client.errors import (
     UnknownStream,
 )
 from cute_logger.client.internal import blocking_caller_of
-from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.sync_client import Client
 from cute_logger.client.transport.calls.compression import BodyCompression
 from cute_logger.common.health.status import MEMORY_LIMIT

@@ -17,7 +17,7 @@ import msgspec
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import Forbidden, UnknownStream
 from cute_logger.client.internal import require_latest_state
-from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.record import Record
 from cute_logger.common.moments import ALL_TIMES
 from cute_logger.common.partitions import partition_name, public_name, topic_of

@@ -14,7 +14,7 @@ import msgspec
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import key_route, require_latest_state, treat_trace_headers_as_data
-from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import Record, build_record
 from cute_logger.client.transport.routes import Route

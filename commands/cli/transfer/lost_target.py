@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import ConditionFailed
 from cute_logger.client.models.conditions import Unchanged
-from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.record import Record
 from cute_logger.common.partitions import public_name
 

@@ -16,7 +16,7 @@ import msgspec
 import xxhash
 
 from cute_logger.client.async_client import AsyncClient
-from cute_logger.client.models.streams import StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.record import Record
 from cute_logger.common.partitions import public_name
 from cute_logger.common.units import quote_short

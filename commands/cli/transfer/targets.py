@@ -11,7 +11,8 @@ import xxhash
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import ConditionFailed, IdempotencyConflict, UnknownIdempotencyKey
 from cute_logger.client.internal import default_timeout_s
-from cute_logger.client.models.streams import Receipt, StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo
+from cute_logger.client.models.streams import Receipt
 from cute_logger.client.record import Record
 from cute_logger.client.transport.calls.transfer_size import TransferSize
 from cute_logger.common.partitions import public_name, stored_name

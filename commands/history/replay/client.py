@@ -14,8 +14,9 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.global_order.pages import ReadPages
 from cute_logger.client.global_order.topic_reads import TopicPages
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.models.log import LogPage
-from cute_logger.client.models.streams import Page, StreamInfo
+from cute_logger.client.models.streams import Page
 from cute_logger.client.sync_client import Client
 
 from ...backup.location import BackupLocation, InvalidLocation, parse_location

@@ -17,8 +17,8 @@ from cute_logger.client.errors import Gap, UnknownStream
 from cute_logger.client.global_order.options import LogOptions, time_text
 from cute_logger.client.global_order.source import ReadLogPage
 from cute_logger.client.internal import all_gaps
+from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.models.log import LogGap, LogPage, stream_number
-from cute_logger.client.models.streams import StreamInfo
 from cute_logger.client.parameters.arguments import checked_patterns
 from cute_logger.common.moments import ALL_TIMES
 from cute_logger.common.partitions import stored_name, topic_of
