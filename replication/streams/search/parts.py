@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.storage.batches.batch import Batch
@@ -43,6 +43,9 @@ _ARRAY_WEIGHT: Final = 4
 _BATCH_WEIGHT: Final = 256
 _SIEVED_FROM: Final = 3
 """Number of records from which a sieve is faster than testing each of them."""
+
+OnRead: TypeAlias = Callable[[Sequence[Batch], Iterable[int]], None]
+"""Gets consecutive batches in either order, and some offsets in them; on any thread."""
 
 
 class Predicate(Protocol):
@@ -162,6 +165,8 @@ class Page:
     scanned_bytes: int = 0
     scanned_bytes_max: float = inf
     """Decompressed bytes that only the page's first batch may exceed."""
+    on_read: OnRead | None = None
+    """If set, it gets the batch of each record, and that of the last offset of each scan."""
 
     @property
     def held_bytes(self) -> int:
@@ -183,6 +188,11 @@ class Page:
     def is_done(self) -> bool:
         """True if the current step need not look any further."""
         return self.has_refused if self.looks_ahead else self.is_full
+
+    @property
+    def leaves_batch(self) -> bool:
+        """True if the current step need not even finish its batch."""
+        return self.is_done
 
     def take(self, record: StoredRecord, size: int) -> bool:
         """Add a record with its `size_of`; False if there is no room for it."""
@@ -302,7 +312,7 @@ def _add_rows(
         if numbers and (refused := page.add(rows, numbers)) is not None:
             return refused + is_down
         left = left[count:]
-        if left and (page.is_done or wanted.values_seen + page.values_seen >= seen_max):
+        if left and (page.leaves_batch or wanted.values_seen + page.values_seen >= seen_max):
             return stored[left[0]] + is_down
     return None
 

@@ -15,7 +15,7 @@ from cute_logger.storage.errors import CorruptBatch, DamagedBatch, OffsetOutOfRa
 
 from ...errors import OffsetTrimmed, unknown_stream
 from ...state.stream import Stream
-from .parts import MATCH_BYTES, Reader, size_of
+from .parts import MATCH_BYTES, OnRead, Reader, size_of
 
 FETCH_BYTES: Final = 32 << 20
 """Approximate limit on the cost of loading and checking one page, in decompressed bytes."""
@@ -122,12 +122,15 @@ class KnownMatches:
 class RecordLoader:
     """Loads the records of index hits, about `MATCH_BYTES` at a time, reading each batch once."""
 
-    def __init__(self, stream: Stream, reader: Reader, cache: RecordCache) -> None:
+    def __init__(
+        self, stream: Stream, reader: Reader, cache: RecordCache, on_read: OnRead | None = None
+    ) -> None:
         self.records: dict[int, Sized | None] = {}
         """The most recently loaded records, by offset; None for a record that no longer exists."""
         self._stream = stream
         self._reader = reader
         self._cache = cache
+        self._on_read = on_read
         self._bytes_left = FETCH_BYTES
         self._room = MATCH_BYTES
         self._on_loop_bytes = 0
@@ -157,7 +160,8 @@ class RecordLoader:
         stream, reader, swaps = self._stream, self._reader, self._reader.swaps
         ahead = offsets[:CHUNK]
         self.records = {offset: None for offset in ahead if offset < stream.log_start_offset}
-        self.records = self._cache.get(stream.id, ahead, swaps) | self.records
+        if self._on_read is None:  # a cached record has no batch
+            self.records = self._cache.get(stream.id, ahead, swaps) | self.records
         missing = [offset for offset in ahead if offset not in self.records]
         if not missing:
             return
@@ -175,7 +179,8 @@ class RecordLoader:
             if not batches:
                 raise unknown_stream(stream.name)
             await run(partial(self._load_from_batch, batches[0], sorted(missing), first))
-        self._cache.store(stream.id, self.records, swaps)
+        if self._on_read is None:
+            self._cache.store(stream.id, self.records, swaps)
 
     def load_from_file(self, offset: int) -> None:
         """Try to load one record, on the streams thread; on failure, `load` tries again later."""
@@ -202,6 +207,8 @@ class RecordLoader:
         for each in (offset, *wanted):
             self.records[each] = None
         try:
+            if self._on_read is not None:
+                self._on_read([batch], wanted)
             if batch.codec == CODEC_KAFKA:
                 self._bytes_left -= decompressed_size(batch.body, BODY_BYTES_MAX)
             else:

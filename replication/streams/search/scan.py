@@ -57,6 +57,8 @@ _PIECES_A_TURN: Final = 4
 """Each step switches threads twice, which costs half as much as searching one piece for text."""
 ON_LOOP_PARSED_BYTES: Final = 256 << 10
 """The `weight_of` work that a search does on the event loop before it moves to a thread."""
+EXPANSION: Final = 8.0
+"""Assumed cost of a stored byte, before the first step of a scan."""
 ON_LOOP_HITS: Final = 256
 """Maximum number of consecutive entries that a search reads from a tree on the event loop."""
 _NO_MATCH: Final = -1
@@ -101,10 +103,10 @@ class Scan:
         self._identity = identity
         self.left_bytes = SCAN_BYTES
         """Cost that the page may still spend on scanning."""
-        self._expansion = 8.0
+        self.expansion = EXPANSION
         """Cost of a stored byte, as in the last step."""
         self._descent: ReverseReader | None = None
-        self._fetched = RecordLoader(stream, self._reader, cache)
+        self._fetched = RecordLoader(stream, self._reader, cache, page.on_read)
         self._misses = 0
         """Number of hits whose record was gone or did not match."""
         self._verdicts: dict[int, int] = {}
@@ -190,7 +192,7 @@ class Scan:
         record_bytes = stream.size_bytes / max(1, stream.next_offset - stream.log_start_offset)
         if (budget := self.page.budget) is not None:
             budget.expect(len(offsets))
-        scanned_bytes = page.scanned_bytes
+        scanned_bytes, count = page.scanned_bytes, len(page.records)
         queue = budget if len(offsets) * record_bytes > ON_LOOP_BYTES else self._pacer
         async with queue.turn() if queue else nullcontext():
             # A step should use all that it reads, but the last one should leave no small rest.
@@ -198,7 +200,7 @@ class Scan:
             cost_max = min(aim + aim // 4, max(1, self.left_bytes))
             aim = aim if cost_max < self.left_bytes else cost_max + cost_max // 4
             pieces = _PIECES_A_TURN if queue else 1
-            bytes_max = min(pieces * PIECE_BYTES, 1 + int(aim / self._expansion))
+            bytes_max = min(pieces * PIECE_BYTES, 1 + int(aim / self.expansion))
             try:
                 if is_down:
                     descent = self._descent or ReverseReader(self._read, 0, record_bytes or 1)
@@ -224,8 +226,11 @@ class Scan:
                 size if is_small else max(size, ON_LOOP_PARSED_BYTES + 1),
                 self._pacer if is_small else budget,
             )
+        if page.on_read is not None:
+            found = [record.offset for record in page.records[count:]]
+            page.on_read(batches, [*found, reached - (not is_down)])
         done = 1 - len(remainder(part, reached, is_down)) / max(1, len(part))
-        self._expansion = max(1.0, cost / max(1.0, stored * done))
+        self.expansion = max(1.0, cost / max(1.0, stored * done))
         self.left_bytes -= cost
         # A read pays for bytes, a search for extracted values too.
         self._charge(page.scanned_bytes - scanned_bytes if page.is_strict else cost)
