@@ -24,7 +24,7 @@ from cute_logger.common.headers import HEADER_LIST, from_stored, to_mapping, to_
 from cute_logger.common.moments import NOT_BEFORE
 from cute_logger.common.units import MiB
 from cute_logger.node.http.handlers import events, reads
-from cute_logger.node.http.handlers.global_order import forms
+from cute_logger.node.requests.reads import log_forms
 from cute_logger.node.requests.writes.jobs import STREAM_ID
 from cute_logger.replication.api import jobs
 from cute_logger.replication.model.types import Append
@@ -260,8 +260,8 @@ async def test_a_stored_batch_that_unpacks_beyond_the_limit_reads_as_placeholder
         ("/v1/streams/s/records?limit=1", "text/event-stream", events, "as_text"),
         ("/v1/streams/s/records?order=desc", "application/json", Batch, "records"),
         ("/v1/log?streams=s", "application/json", Batch, "records"),
-        ("/v1/log?streams=s", "application/json", forms, "as_text"),
-        ("/v1/log?streams=s&limit=1", "text/event-stream", forms, "as_text"),
+        ("/v1/log?streams=s", "application/json", log_forms, "as_text"),
+        ("/v1/log?streams=s&limit=1", "text/event-stream", log_forms, "as_text"),
     ],
 )
 async def test_a_conversion_error_is_counted_in_every_kind_of_read(

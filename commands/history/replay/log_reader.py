@@ -65,6 +65,7 @@ class LogReader:
         while True:
             self._copies.drop_idle()
             page, merge = await self._next_page(options.for_request(), read)
+            options = options.next_options(page)
             if merge is None:
                 yield page
             else:
@@ -73,7 +74,6 @@ class LogReader:
                     yield merged
                     del merged
                 del pages
-            options = options.next_options(page)
             del page, merge  # a wait may follow, or a failure whose traceback would keep them
 
     async def _next_page(

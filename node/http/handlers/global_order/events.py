@@ -24,6 +24,7 @@ from aiohttp import web
 from cute_logger.common.units import KiB
 from cute_logger.node.requests.admission.time_slices import PAGE_US
 from cute_logger.node.requests.problems import Problem, invalid
+from cute_logger.node.requests.reads.log_forms import LogGap, text_records
 from cute_logger.node.requests.reads.log_pages import (
     LogPage,
     Range,
@@ -43,7 +44,6 @@ from ..events import (
     resumed_from_time,
     serve_streaming_read,
 )
-from .forms import LogGap, text_records
 
 _PAGE_BYTES: Final = 256 * KiB
 _EVENT_ID: Final = re.compile(r"[0-9]{1,18}", re.ASCII)

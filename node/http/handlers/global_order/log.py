@@ -12,7 +12,7 @@ from typing import Any
 from aiohttp import web
 from msgspec import UNSET
 
-from cute_logger.common.type_mismatch import TypeMismatch, listed_mismatches
+from cute_logger.common.type_mismatch import TypeMismatch
 from cute_logger.node.requests.admission.time_slices import PAGE_US
 from cute_logger.node.requests.names import PATTERNS_MAX
 from cute_logger.node.requests.reads import log_pages
@@ -23,15 +23,21 @@ from cute_logger.node.requests.reads.freshness import (
     check_lag,
     wait_for_index,
 )
+from cute_logger.node.requests.reads.log_forms import (
+    LOG,
+    describe_page,
+    encode_log_page,
+    packed_records,
+    text_records,
+)
 from cute_logger.node.requests.reads.log_pages import (
     Range,
-    find_gaps,
-    read_log_page,
     readable_streams,
     resolve_range,
     with_end_time,
 )
 from cute_logger.node.requests.reads.log_query import LogQuery, parse_time_ms
+from cute_logger.node.requests.reads.log_reads import LogRead, named_ids, read_with_gaps
 from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
 from cute_logger.replication.errors import NotReady
 from cute_logger.replication.runtime.steps import in_steps
@@ -44,7 +50,6 @@ from ...time_ranges import check_time_range, is_checked
 from ..events import streaming_media_type
 from ..records import SLICE_RECORDS
 from .events import follow_log, with_last_event_id, with_resumed_time
-from .forms import LOG, LogGap, LogPage, encode_log_page, packed_records, text_records
 
 _EMPTIED_MAX = 16
 _STEP_STREAMS = 5_000
@@ -78,11 +83,11 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     if media_type is not None:
         return await follow_log(request, query, wanted, media_type)
     as_bodies = _prefers_bodies(request)
-    page = await _page_or_wait(request, query, wanted, as_bodies)
+    page, ids = await _page_or_wait(request, query, wanted, as_bodies)
     try:
         if query.order == "desc" and not page.has_more and page.count < query.limit:
             await _check_time_range(request, query)
-        described = _page_metadata(request, page, wanted)
+        described = describe_page(context, page, ids, wanted)
         described.shared_index = UNSET if shared is None else shared
         if not query.after:
             described.trimmed = await _trimmed_streams(request, query, wanted) or UNSET
@@ -158,48 +163,28 @@ async def _catch_up(request: Request, query: LogQuery) -> None:
 
 async def _page_or_wait(
     request: Request, query: LogQuery, wanted: Range, as_bodies: bool
-) -> log_pages.LogPage:
-    """Read a page of the global order, waiting up to `wait_ms` for a record or a gap."""
+) -> LogRead:
+    """Read a page, waiting up to `wait_ms` for a record, a gap, or a change of the ids."""
     context, caller, loop = request.context, request.caller, asyncio.get_running_loop()
     deadline = loop.time() + query.wait_ms / 1000
     # A reader without a cursor reads what is retained: only removals while it waits are gaps.
     is_new = not query.after
     mismatches: set[TypeMismatch] = set()
+    first_ids = named_ids(context, query) if query.wait_ms else None
     while True:
-        page = await read_log_page(context, caller, query, wanted, as_bodies=as_bodies)
-        try:
-            page.gaps = [] if is_new else await find_gaps(context, caller, query, wanted)
-        except BaseException:
-            page.budget.release()
-            raise
+        page, ids = await read_with_gaps(
+            context, caller, query, wanted, is_new=is_new, as_bodies=as_bodies
+        )
         page.budget.mismatches |= mismatches
         mismatches = page.budget.mismatches
         left_s = deadline - loop.time()
-        if page.count or page.gaps or page.has_more or page.next >= wanted.until or left_s <= 0:
-            return page
+        is_over = page.has_more or page.next >= wanted.until or left_s <= 0
+        if page.count or page.gaps or is_over or named_ids(context, query) != first_ids:
+            return LogRead(page, ids)
         page.budget.release()
         wanted, is_new = Range(page.next, wanted.until), False
         with long_poll(request):
             await context.live_replica().reads.order.wait(query.patterns, page.next, left_s)
-
-
-def _page_metadata(request: Request, page: log_pages.LogPage, wanted: Range) -> LogPage[Any]:
-    status = request.context.live_replica().status
-    return LogPage(
-        records=[],
-        next=page.next,
-        more=page.has_more,
-        within=UNSET if page.within is None else ".".join(map(str, page.within)),
-        gaps=[LogGap(*gap) for gap in page.gaps],
-        after=wanted.after,
-        until=min(wanted.until, page.applied_index),
-        streams=page.streams,
-        index=page.applied_index,
-        term=status.term,
-        lag_ms=status.lag_ms,
-        applied_term=status.applied_term,
-        type_mismatches=listed_mismatches(page.budget.mismatches),
-    )
 
 
 async def _convert_records(request: Request, query: LogQuery, page: log_pages.LogPage) -> list[Any]:
