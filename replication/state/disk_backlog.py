@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import TypeAlias
 
@@ -81,6 +81,8 @@ class DiskBacklog:
         """True if files of trimmed segments or deleted streams still exist."""
         self.compactions: deque[PendingRun] = deque()
         """Committed compaction runs that are not yet applied to the files, in log order."""
+        self._runs_of_pass: Counter[int] = Counter()
+        """Number of runs since a stream's last finished pass, by its id; too low after a start."""
         self.runs_wait_for_apply = False
         """True while runs may lack their inputs, and only later entries can make them obsolete."""
         self._unwritten_bytes_max = unwritten_bytes_max
@@ -102,6 +104,11 @@ class DiskBacklog:
         return len(runs) >= COMPACTIONS_MAX and (
             sum(not run.staging_id for _, run in runs) >= COMPACTIONS_MAX
         )
+
+    def behind_finished_passes(self) -> set[int]:
+        """Return the ids of the streams with a pending run of a pass that has ended."""
+        pending = Counter(stream_id for stream_id, run in self.compactions if not run.staging_id)
+        return {each for each, count in pending.items() if count > self._runs_of_pass[each]}
 
     # ---- changes from apply
 
@@ -135,9 +142,17 @@ class DiskBacklog:
         unwritten.log_start_offset = stream.log_start_offset
         unwritten.is_emptied = not stream.segments.size_bytes
 
+    def add_run_of_pass(self, stream: Stream, run: CompactedRun) -> None:
+        self.compactions.append((stream.id, run))
+        self._runs_of_pass[stream.id] += 1
+
+    def end_pass(self, stream: Stream) -> None:
+        self._runs_of_pass.pop(stream.id, None)
+
     def delete(self, stream: Stream) -> None:
         """Drop a deleted stream's pending work, and queue its files for removal."""
         self.compactions = deque(each for each in self.compactions if each[0] != stream.id)
+        self.end_pass(stream)
         self._cache.forget_stream(stream.id)
         unwritten = self.unwritten.pop(stream.id, UnwrittenChanges())
         self.unwritten_bytes -= unwritten.size_bytes

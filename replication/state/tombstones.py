@@ -4,6 +4,8 @@ A tombstone expires `delete.retention.ms` after the pass that removed the values
 leader keeps it for up to `TOMBSTONE_WAIT_MS` longer while a group that may know such a value has
 not read it. If it is removed after all, apply marks that group's position (`Position.missed`), and
 the group gets no lease until it accepts the loss, or is moved to the start or past the gap.
+
+A reader with a cursor holds back nothing. It learns of the loss from `Stream.lost_tombstone`.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from ...common.partitions import is_global_order, order_patterns
 from ..model.patterns import compile_patterns
 from .groups import GroupTable, first_unread
 from .positions import MissedTombstones, Position, Row
-from .stream import TOMBSTONE_WAIT_MS, Stream
+from .stream import TOMBSTONE_WAIT_MS, LostTombstone, Stream
 
 
 def removable_below(stream: Stream, groups: GroupTable, now_ms: int) -> int:
@@ -43,6 +45,34 @@ def record_removal(
         if start < end and is_old and position.missed is None:
             missed = MissedTombstones(stream.name, start, end)
             groups.position_table.put(group, name, replace(position, missed=missed))
+
+
+def index_cleanings(stream: Stream, index: int) -> None:
+    """Record that the stream's `cleanings` have all ended by the Raft entry at `index`."""
+    known = stream.cleaning_indexes  # replaced rather than modified, since snapshots share it
+    stream.cleaning_indexes = {until: known.get(until, index) for until, _ in stream.cleanings}
+
+
+def record_lost_tombstone(stream: Stream, offset: int, index: int, removed_at: int) -> None:
+    """Set `lost_tombstone` before `record_removal`, in the Raft entry at `removed_at`.
+
+    The tombstone's values went with the first pass that covered it. A reader that began after that
+    pass has no use for the tombstone, although it may still have been there.
+    """
+    if offset < stream.lost_tombstones_end:
+        return  # each later run of a pass names it again
+    passes = (at for until, at in stream.cleaning_indexes.items() if until > offset)
+    earlier = stream.lost_tombstone or LostTombstone(0, 0)
+    stream.lost_tombstone = LostTombstone(
+        max(earlier.index, index), max(earlier.cleaned_at, min(passes, default=removed_at))
+    )
+
+
+def begin_lost_tombstones(stream: Stream, index: int) -> None:
+    """Bound what was not recorded before the Raft entry at `index`, which raises the level."""
+    index_cleanings(stream, index)
+    if stream.lost_tombstones_end:
+        stream.lost_tombstone = LostTombstone(stream.segments.last_index, index)
 
 
 def _readers(stream: Stream, groups: GroupTable, now_ms: int) -> Iterator[Row]:

@@ -95,6 +95,7 @@ class LogReader:
         page = await read(asked)
         await self._inherited.end_at(self._cluster, _probe(options), page.until)
         trims, gaps = await self._fill_gaps(page, asked)
+        gaps += [gap for gap in page.gaps if gap.why == "compacted"]
         compacted = await self._compacted_copies(page, asked, trims)
         partitions = [(each.name, each.partition) for each in trims]
         partitions += [(name, copy.partition) for name, copy in compacted.items()]
@@ -121,7 +122,7 @@ class LogReader:
             return [], []
         trims, gaps, moved = [], [], [*self._inherited.misplaced]
         await in_parallel(self._warn_of_predecessor, [*filter(self._omits, all_gaps(page))])
-        found = [gap for gap in all_gaps(page) if not self._omits(gap)]
+        found = [gap for gap in all_gaps(page) if gap.why != "compacted" and not self._omits(gap)]
         restored = self._inherited.restored_topics()
         for gap, trim in zip(found, await in_parallel(self._trimmed, found), strict=True):
             is_new = gap.at > page.began

@@ -61,9 +61,10 @@ class LogGap(msgspec.Struct):
     """Raft index of the last removed record. The gap is reported until `after` reaches it."""
     at: int
     """Raft index of the entry that removed them."""
-    why: Literal["trim", "deleted", "forgotten"]
+    why: Literal["trim", "deleted", "forgotten", "compacted"]
     """`trim`: manually or by retention. `deleted`: with their stream. `forgotten`: with streams
-    that were deleted so long ago that it is not known whether they would match."""
+    that were deleted so long ago that it is not known whether they would match. `compacted`, only
+    with `tombstones=1`: expired tombstones; `at` is then when the values that they deleted went."""
 
 
 class LogPage[R: TextLogRecord | PackedLogRecord](msgspec.Struct):

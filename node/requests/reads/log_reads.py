@@ -16,6 +16,7 @@ from ..admission.access import Caller
 from ..context import Context
 from .log_pages import LogPage, Range, find_gaps, read_log_page
 from .log_query import LogQuery
+from .log_tombstones import tombstone_gaps, wait_for_compaction, was_compacted_between
 
 
 class LogRead(NamedTuple):
@@ -35,18 +36,27 @@ async def read_with_gaps(
 ) -> LogRead:
     """Like `read_log_page`, but also find the page's `gaps` and the ids of the named streams.
 
-    A reader that `is_new` has no position. It reads what is retained, and so has no gaps.
+    A reader that `is_new` has no position. It reads what is retained, so its only gaps are the
+    tombstones that it has missed during this read.
     """
     ids = named_ids(context, query)
     while True:
+        clean_at = (
+            await wait_for_compaction(context, caller, query, wanted) if query.tombstones else 0
+        )
         page = await read_log_page(context, caller, query, wanted, as_bodies=as_bodies)
         try:
             page.gaps = [] if is_new else await find_gaps(context, caller, query, wanted)
+            is_stale = False
+            if query.tombstones:
+                began = page.applied_index if is_new else 0
+                page.gaps += await tombstone_gaps(context, caller, query, wanted, began)
+                is_stale = await was_compacted_between(context, caller, query, clean_at, began)
             before, ids = ids, named_ids(context, query)
         except BaseException:
             page.budget.release()
             raise
-        if all(ids.get(name, known) == known for name, known in before.items()):
+        if not is_stale and all(ids.get(name, known) == known for name, known in before.items()):
             return LogRead(page, before | ids)
         page.budget.release()
 

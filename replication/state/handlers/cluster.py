@@ -6,6 +6,7 @@ from ... import levels
 from ...model.epochs import Epochs, EpochStart
 from ..commands import AbandonCluster, InitCluster, RaiseLevel, Tick
 from ..replicated_state import ReplicatedState
+from ..tombstones import begin_lost_tombstones
 from .streams import update_append_limit
 
 
@@ -60,6 +61,9 @@ def raise_level(state: ReplicatedState, command: RaiseLevel, index: int, term: i
     if state.feature_level < levels.KEPT_TOMBSTONES <= command.level:
         for stream in state.streams.values():  # earlier removals were not recorded
             stream.lost_tombstones_end = stream.tombstones_below(state.log_time)
+    if state.feature_level < levels.ONE_LOG <= command.level:
+        for stream in state.streams.values():
+            begin_lost_tombstones(stream, index)
     state.set_feature_level(max(state.feature_level, command.level))
     return state.feature_level
 

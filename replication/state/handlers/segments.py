@@ -7,7 +7,7 @@ from ...errors import BeyondHighWatermark, Refused, StreamImmutable, unknown_str
 from .. import settings as policy
 from ..commands import CompactStream, EndSegment, TrimStream
 from ..replicated_state import ReplicatedState
-from ..tombstones import record_removal
+from ..tombstones import index_cleanings, record_lost_tombstone, record_removal
 from .jobs import jobs_wake_key
 from .streams import mark_used
 
@@ -65,14 +65,21 @@ def compact(
     if not policy.has_compact_policy(stream.config) or policy.is_immutable(stream.config):
         return False
     waits = state.feature_level >= levels.KEPT_TOMBSTONES
+    tells_cursors = state.feature_level >= levels.ONE_LOG
     if command.run is not None:
         if command.run.end_offset > stream.materialized_until:
             return False
         if not stream.segments.replace(command.run):
             return False
-        state.backlog.compactions.append((stream.id, command.run))
+        state.backlog.add_run_of_pass(stream, command.run)
         state.writer.drop_trimmed_segments(stream)
+        if tells_cursors and command.run.last_tombstone is not None:
+            record_lost_tombstone(stream, *command.run.last_tombstone, index)
         if waits and command.run.last_tombstone is not None:
             record_removal(stream, state.groups, *command.run.last_tombstone, state.log_time)
+    if command.cleaned_until > stream.cleaned_until:
+        state.backlog.end_pass(stream)
     stream.mark_cleaned(command.cleaned_until, state.log_time, waits=waits)
+    if tells_cursors:
+        index_cleanings(stream, index)
     return True

@@ -349,6 +349,8 @@ class Simulation:
                 stream.references,
                 stream.cleaned_until,
                 stream.cleanings,
+                stream.cleaning_indexes,
+                stream.lost_tombstone,
                 stream.chain,
                 stream.keys.dump(),
                 sorted((name, index.id) for name, index in stream.indexes.items()),

@@ -3,7 +3,7 @@
     record      {stream, id, index, offset, timestamp, key, value, headers}
     gap         {stream, id, through, at, why}: records that were removed before they were sent
     heartbeat   {next}: at the beginning, and while there are no records
-    error       a problem; the last event
+    error       a problem; the last event, as `stream_replaced` if a name means another stream now
 
 A server-sent event's `id` is a Raft index up to which everything was sent. So only the last record
 of an entry has one, and a client that lost its connection within an entry gets that entry again.
@@ -15,7 +15,6 @@ import asyncio
 import re
 from collections.abc import Hashable, Iterator
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -28,11 +27,11 @@ from cute_logger.node.requests.reads.log_forms import LogGap, text_records
 from cute_logger.node.requests.reads.log_pages import (
     LogPage,
     Range,
-    find_gaps,
-    read_log_page,
     readable_streams,
 )
 from cute_logger.node.requests.reads.log_query import LogQuery
+from cute_logger.node.requests.reads.log_reads import named_ids, read_with_gaps
+from cute_logger.replication.errors import stream_replaced
 from cute_logger.replication.streams.global_order.order import RecordsRemoved
 from cute_logger.replication.streams.global_order.positions import GlobalPosition
 
@@ -64,6 +63,9 @@ def with_last_event_id(request: Request, query: LogQuery) -> LogQuery:
     """Return the query with `Last-Event-ID` as its `after`. Raises Problem `invalid_request`."""
     if query.order == "desc":
         raise invalid("order", "server-sent events support only order=asc")
+    if query.group is not msgspec.UNSET or query.tombstones:
+        name = "tombstones" if query.tombstones else "group"
+        raise invalid(name, "server-sent events do not support it: read pages")
     given = request.headers.get("Last-Event-ID")
     if not given:
         return query
@@ -97,6 +99,10 @@ async def follow_log(
     return await serve_streaming_read(request, LogEvents(request, query, wanted, media_type))
 
 
+def _as_event(kind: str, fields: object) -> bytes:
+    return b"event: %b\ndata: %b\n\n" % (kind.encode(), _to_json(fields))
+
+
 class LogEvents(StreamingRead):
     """A streaming read of the global order.
 
@@ -106,6 +112,8 @@ class LogEvents(StreamingRead):
     def __init__(self, request: Request, query: LogQuery, wanted: Range, media_type: str) -> None:
         super().__init__(request, query, media_type, wanted.after, wanted.until)
         self._is_sse = media_type == "text/event-stream"
+        if self._is_sse:
+            self._encode = _as_event  # an error keeps the last id, which stays valid
         self._within = wanted.within
         self._query = msgspec.structs.replace(
             query, within="", limit=PAGE_RECORDS, max_bytes=min(query.max_bytes, _PAGE_BYTES)
@@ -119,28 +127,32 @@ class LogEvents(StreamingRead):
         self._reported: set[tuple[str | None, int]] = set()
         """Stream id and last Raft index of each upcoming gap that was already sent to the client.
         """
+        self._pinned = named_ids(self._context, query)
+        """The id with which this read first saw each exactly named stream."""
+        self._pinned_at = 0
+        """The applied index when `_pinned` last got another name."""
 
     @property
     def feed_key(self) -> Hashable:
         query, token = self._query, self.request.caller.token
         rights = None if token is None else (token.role, *token.streams)
-        return self._encode, query.streams, query.filter, rights
+        return self._encode, query.streams, query.filter, rights, frozenset(self._pinned.items())
 
     async def _send_next_page(self) -> bool:
-        context, caller = self._context, self.request.caller
+        context = self._context
         if self._next_heartbeat_s and context.live_replica().reads.order.applied_index < self._end:
             await self.wait(self.position, self._next_heartbeat_s)
         await context.time_slices.take(self.request.slot.share, PAGE_US)
         query = msgspec.structs.replace(self._query, limit=min(self._records_left, PAGE_RECORDS))
         wanted = Range(self.position, self._end, self._within)
         try:
-            page = await self._read_in_turn(partial(read_log_page, context, caller, query, wanted))
+            page = await self._read_in_turn(lambda: self._read_pinned(query, wanted))
         except Problem as problem:
             if problem.code != "throttled":
                 raise
         else:
             try:
-                await self._send_gaps(wanted)
+                await self._send_gaps(page)
                 await self._write_page(self._encode_records(page), page)
             finally:
                 page.budget.release()
@@ -152,8 +164,19 @@ class LogEvents(StreamingRead):
         await self._wait_for_budget()
         return False
 
-    async def _send_gaps(self, wanted: Range) -> None:
-        gaps = await find_gaps(self._context, self.request.caller, self._query, wanted)
+    async def _read_pinned(self, query: LogQuery, wanted: Range) -> LogPage:
+        """Read a page with its gaps. Raises StreamReplaced if a name has another id now."""
+        page, ids = await read_with_gaps(self._context, self.request.caller, query, wanted)
+        if not ids.items() <= self._pinned.items():
+            for name, found in ids.items():
+                if self._pinned.setdefault(name, found) != found:
+                    page.budget.release()
+                    raise stream_replaced(name, self._pinned[name], found)
+            self._pinned_at = self._context.live_replica().reads.order.applied_index
+        return page
+
+    async def _send_gaps(self, page: LogPage) -> None:
+        gaps = page.gaps
         reported, self._reported = self._reported, {(gap.id, gap.through) for gap in gaps}
         await self._write_all(
             self._encode_event("gap", LogGap(*gap))
@@ -172,7 +195,7 @@ class LogEvents(StreamingRead):
     def _encode_event(self, kind: str, fields: msgspec.Struct, index: int | None = None) -> bytes:
         if not self._is_sse:
             return b'{"event":"%b",%b\n' % (kind.encode(), _to_json(fields)[1:])
-        event = b"event: %b\ndata: %b\n\n" % (kind.encode(), _to_json(fields))
+        event = _as_event(kind, fields)
         return event if index is None else b"id: %d\n%b" % (index, event)
 
     # ---- as the source of a feed
@@ -189,9 +212,11 @@ class LogEvents(StreamingRead):
 
     async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
         context, caller, wanted = self._context, self.request.caller, Range(position, end)
-        page = await read_log_page(context, caller, self._query, wanted)
+        page, ids = await read_with_gaps(context, caller, self._query, wanted)
         try:
-            if page.within is not None or await find_gaps(context, caller, self._query, wanted):
+            # The feed's readers have the pins that this read had when it began the feed.
+            has_new_ids = position < self._pinned_at or not ids.items() <= self._pinned.items()
+            if page.within is not None or page.gaps or has_new_ids:
                 return None
             events = await self._encode_page(self._encode_records(page), page)
         finally:

@@ -38,6 +38,7 @@ from cute_logger.node.requests.reads.log_pages import (
 )
 from cute_logger.node.requests.reads.log_query import LogQuery, parse_time_ms
 from cute_logger.node.requests.reads.log_reads import LogRead, named_ids, read_with_gaps
+from cute_logger.node.requests.reads.log_tombstones import check_tombstones_level
 from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
 from cute_logger.replication.errors import NotReady
 from cute_logger.replication.runtime.steps import in_steps
@@ -61,10 +62,13 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     To continue, set `after` to this response's `next`, on any node. Pages end between Raft entries,
     so a transaction is never split. With `Accept: text/event-stream` or `application/x-ndjson` the
     response stays open, with the events `record`, `gap`, `heartbeat` and, as the last one, `error`.
+    That is `stream_replaced` once a stream named without a wildcard is restored or recreated.
     """
     context, media_type = request.context, streaming_media_type(request)
     for name in sorted(query.patterns.names):  # patterns leave out what the token may not read
         request.caller.check("read", stream=name)
+    if query.group is not UNSET:
+        request.caller.check("read", group=query.group)
     if media_type is not None:
         query = with_last_event_id(request, query).for_subscription()
     shared = (
@@ -156,6 +160,8 @@ async def _catch_up(request: Request, query: LogQuery) -> None:
         await readable_streams(context, request.caller, query)
     except NotReady:
         await catch_up_before_refusing(context)  # the feature level may have just been raised
+    if query.tombstones:
+        await check_tombstones_level(context)
     if reads.order.applied_index < (query.until_index or 0):
         # The range may end beyond the cluster's log, but not merely beyond this node's copy.
         await reads.barrier(timeout_s=LEVEL_TIMEOUT_S)
