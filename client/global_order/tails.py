@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any
+from itertools import count
+from typing import Any, get_args
 
 from ...common.moments import moment_ms, parse_position
 from ..aio.iterators import ResumablePages, each_record
-from ..api.read_options import PAGE_RECORDS, ReadOptions
-from ..api.reads import ResumePages
+from ..api.read_options import PAGE_RECORDS, ReadOptions, to_epoch_ms
+from ..api.reads import PAGE_BYTES, ResumePages
 from ..api.record_filter import RecordFilter, record_filter
-from ..errors import (
-    PartitionRequired,
-)
+from ..errors import PartitionRequired, Refused
+from ..models.cursors import Cursor, looks_like_cursor
 from ..models.streams import Page
 from ..parameters.arguments import (
+    checked_choice,
     checked_min_index,
     checked_offset,
     checked_stream,
@@ -29,7 +31,12 @@ from ..read_budget import PageDecoder
 from ..record import Record
 from ..tail.pushed_pages import PushedPages, ReadPosition
 from ..tail.tail import OnGap, Tail
-from .topic_reads import TopicReadCalls
+from ..transport.calls.retry import Backoff, is_retryable
+from .calls import PAGE_RECORDS as LOG_PAGE_RECORDS
+from .cursor_reads import checked_cursor
+from .pages import LogPages
+from .topic_range import Bound, TopicRange
+from .topic_reads import TopicReadCalls, partition_offsets
 
 POLL_MS = 5000
 """Duration of a tail's long poll, and so the longest time that a frozen node goes unnoticed."""
@@ -58,60 +65,141 @@ class TailCalls(TopicReadCalls):
         """Yield the records of `tail` as pages, as they arrive.
 
         No page is empty, except with `progress`: while no record matches, an empty page then
-        reports the new `next_offset` every few seconds. A topic's pages have no offsets, and no
-        empty ones come.
+        reports the new position every few seconds. A topic's pages have -1 for their offsets, and
+        its empty ones come also while nothing is appended.
         """
-        wanted = record_filter(contains, ignore_case, where, level, excludes)
-        tail_at = partial(
-            self._new_tail,
-            checked_stream(stream),
-            key,
-            on_gap,
-            stream_id,
-            wanted=wanted,
+        first, since = _parse_start(checked_stream(stream), start)
+        options = ReadOptions(
+            timestamp=since,
+            key=key,
+            wanted=record_filter(contains, ignore_case, where, level, excludes),
+            stream_id=stream_id,
             append_time=append_time,
             min_index=checked_min_index(after),
         )
-        since: int | None = None
+        checked_choice("on_gap", on_gap, get_args(OnGap))
+        if isinstance(first, Cursor) and stream_id is not None:
+            raise ValueError("stream_id cannot be combined with a cursor, which has the id")
+        return ResumablePages(self._follow(stream, first, options, on_gap, progress=progress))
+
+    def _follow(
+        self,
+        stream: str,
+        start: Bound,
+        options: ReadOptions,
+        on_gap: OnGap,
+        *,
+        progress: bool,
+        keeps_offsets: bool = True,
+    ) -> ResumePages:
+        """Return the reader for `tail_pages`, which starts at `start` or `options.timestamp`.
+
+        If the stream gets partitions, it continues in the topic. With `keeps_offsets` it does not
+        if it was started with an offset or an id, since its program counts in one partition.
+        """
+        offsets = [*partition_offsets(start), *filter(None, [options.stream_id])]
+        needs_tombstones = isinstance(start, Cursor)
         read: ResumePages | None = None
-        if isinstance(start, datetime) or (isinstance(start, str) and not start.isdigit()):
-            since = moment_ms("start", start, parse_position)
-        else:
-            offset = None if start is None else checked_offset("start", start)
-            read = partial(tail_at(offset).pages, progress=progress)
-        has_yielded = False
+        tail: Tail | None = None
+
+        def as_topic(position: Bound) -> ResumePages:
+            asked = options if position is None else replace(options, timestamp=None)
+            return self._topic_tail(
+                stream, position, asked, on_gap, progress, needs_tombstones=needs_tombstones
+            )
+
+        async def begin() -> ResumePages:
+            nonlocal start, tail
+            if isinstance(start, Cursor):
+                start = await self._in_this_cluster(stream, start)
+                if start.kind == "topic":
+                    return as_topic(start)
+            tail = await self._plain_tail(stream, start, options, on_gap)
+            return partial(tail.pages, progress=progress)
 
         def widen(refusal: PartitionRequired) -> ResumePages:
-            """Return the tail of the whole topic, unless this one has a position in a partition."""
-            if has_yielded or (since is not None and read is not None):
-                reason = "this tail began when it had one. Start it again, or name one"
+            reached = None if tail is None else tail.cursor
+            if reached is None:
+                refuse_offsets(refusal, *offsets)
+            elif offsets and keeps_offsets:
+                reason = "this tail began at an offset or id when it had one. Use a cursor, or name one"
                 raise partition_required(stream, len(refusal.partitions), reason) from None
-            refuse_offsets(refusal, start if since is None else None, stream_id)
-            options = ReadOptions(
-                timestamp=since, key=key, wanted=wanted, append_time=append_time, after=after
-            )
-            return self._topic_tail(stream, options, on_gap)
+            return as_topic(reached or start)
 
         async def resume() -> AsyncGenerator[Page]:
-            nonlocal read, has_yielded
+            nonlocal read
             while True:
                 try:
-                    if read is None:
-                        assert start is not None
-                        offset = await self.offset_at(
-                            stream, start, consistency="local", after=after
-                        )
-                        read = partial(tail_at(offset, since=since).pages, progress=progress)
+                    read = read or await begin()
                     async with aclosing(read()) as pages:
                         async for page in pages:
-                            has_yielded = True
                             yield page
                             del page  # a wait follows
                     return
                 except PartitionRequired as refusal:
                     read = widen(refusal)
 
-        return ResumablePages(resume)
+        return resume
+
+    async def _plain_tail(
+        self, stream: str, start: Bound, options: ReadOptions, on_gap: OnGap
+    ) -> Tail:
+        since = to_epoch_ms("timestamp", options.timestamp)
+        stream_id, min_index = options.stream_id, options.min_index
+        if isinstance(start, Cursor):
+            offset, stream_id = start.offset, start.stream_id
+            min_index = max(min_index, start.index)
+        elif since is not None:
+            offset = await self.offset_at(stream, since, consistency="local", after=min_index)
+        else:
+            offset = start
+        tail = self._new_tail(
+            stream,
+            options.key,
+            on_gap,
+            stream_id,
+            offset,
+            wanted=options.wanted,
+            since=since,
+            append_time=options.append_time,
+            min_index=min_index,
+        )
+        if isinstance(start, Cursor):
+            tail.check_page = self._tombstone_check(stream, on_gap, None)
+        return tail
+
+    def _topic_tail(
+        self,
+        topic: str,
+        start: Bound,
+        options: ReadOptions,
+        on_gap: OnGap,
+        progress: bool,
+        *,
+        needs_tombstones: bool,
+    ) -> ResumePages:
+        """Return a function that yields a topic's records that have not been yielded yet."""
+        options = replace(options, limit=LOG_PAGE_RECORDS, max_bytes=PAGE_BYTES)
+        options = replace(options, wait_ms=POLL_MS, is_subscription=True)
+        source = self._source.log_pages
+        if start is None:
+            source = partial(self._followed_pages, on_gap=on_gap)
+        pages = self._new_topic_pages(topic, source, None)
+        wanted = TopicRange(pages, options, partial(self._has_lost, topic, timeout=None))
+        reader: LogPages | None = None
+
+        async def resume() -> AsyncGenerator[Page]:
+            nonlocal reader
+            if reader is None:
+                await _seek_until_done(wanted, start)
+                reader = LogPages(wanted.read, wanted.options, on_gap)
+            following = wanted.pages_of(reader.follow(self._leave_node), skips_empty=not progress)
+            async with aclosing(following):
+                async for page in following:
+                    yield page
+                    del page  # a wait follows
+
+        return resume
 
     def _new_tail(
         self,
@@ -177,19 +265,49 @@ class TailCalls(TopicReadCalls):
     def tail(self, *args: Any, **options: Any) -> AsyncGenerator[Record]:
         """Yield records from `start` on, indefinitely; continue at another node when one fails.
 
-        `start` is an offset (negative: counted from the end), None for the oldest kept record, or a
-        datetime or str for a time, as in `read_page`. `key`, `where`, `level`, `contains`,
-        `excludes` and `ignore_case` filter. `stream_id`, if given, is the id that the stream must
-        have from the first page on. `append_time` and `after` are as in `read_page`.
+        `start` is an offset (negative: counted from the end), None for the oldest kept record, a
+        datetime or str for a time, as in `read_page`, or a page's `cursor`. `key`, `where`, `level`,
+        `contains`, `excludes` and `ignore_case` filter. `stream_id`, if given, is the id that the
+        stream must have from the first page on. `append_time` and `after` are as in `read_page`.
 
         A topic's records come from all partitions, also added ones, in the order of their commits,
-        and have their `stream`. An offset or a `stream_id` then raises PartitionRequired. So does a
-        running tail when its stream gets a second partition.
+        and have their `stream`; `start` is as in `read`. A running tail continues when its stream
+        gets a second partition. With a positive offset or a `stream_id`, it raises PartitionRequired
+        in both cases.
 
-        Raises Gap if records were removed before they were read, unless `on_gap` is "skip";
+        Raises Gap if records were removed before they were read, unless `on_gap` is "skip"; a tail
+        that started at a cursor also if compaction has removed an unread tombstone. Raises
         BeyondHighWatermark if `start` is beyond the stream's end;
         UnknownStream if the stream is deleted or is not `stream_id`, also if another stream has
         taken its name (`replaced_by`); SessionLost if the cluster was replaced or restored to an
         earlier state.
         """
         return each_record(self.tail_pages(*args, **options))
+
+
+def _parse_start(stream: str, start: object) -> tuple[Bound, int | None]:
+    """Return a tail's `start` as a position, or else as a time in ms. Raises TypeError, ValueError.
+    """
+    if isinstance(start, str) and looks_like_cursor(start):
+        return checked_cursor(stream, start), None
+    if isinstance(start, datetime) or (isinstance(start, str) and not start.isdigit()):
+        try:
+            return None, moment_ms("start", start, parse_position)
+        except ValueError as error:
+            if isinstance(start, str):
+                error.args = (f"{error}; it is not a page's cursor either",)
+            raise
+    return None if start is None else checked_offset("start", start), None
+
+
+async def _seek_until_done(wanted: TopicRange, start: Bound) -> None:
+    """Find the start of a tail, however many retries that takes."""
+    backoff = Backoff()
+    for failures in count():
+        try:
+            await wanted.seek(start, None)
+            return
+        except Refused as failure:
+            if not is_retryable(failure):
+                raise
+        await asyncio.sleep(backoff.pause_s(failures))

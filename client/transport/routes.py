@@ -76,6 +76,8 @@ class Routes:
     def __init__(self, caller: ClusterCaller) -> None:
         self._caller = caller
         self._topics: dict[str, _Topic] = {}
+        self._read_topics: set[str] = set()
+        """The names whose reads by offset nodes have refused."""
 
     def __contains__(self, stream: str) -> bool:
         return stream in self._topics
@@ -88,6 +90,15 @@ class Routes:
 
     def forget(self, stream: str) -> None:
         self._topics.pop(stream, None)
+        self._read_topics.discard(stream)
+
+    def note_read_as_topic(self, topic: str) -> None:
+        if len(self._read_topics) >= TOPICS_MAX:
+            self._read_topics.clear()
+        self._read_topics.add(topic)
+
+    def was_read_as_topic(self, stream: str) -> bool:
+        return stream in self._read_topics
 
     async def for_appends(self, topic: str, deadline: float, since: float | None = None) -> Route:
         """Return a recent route, and fix the topic's partitioner if it has none.

@@ -13,7 +13,7 @@ from cute_logger.client.api.read_options import ReadOptions
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.global_order.pages import ReadPages
-from cute_logger.client.global_order.topic_reads import TopicPages
+from cute_logger.client.global_order.topic_pages import TopicPages
 from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.models.log import LogPage
 from cute_logger.client.models.streams import Page
