@@ -122,7 +122,9 @@ class TailCalls(TopicReadCalls):
             if reached is None:
                 refuse_offsets(refusal, *offsets)
             elif offsets and keeps_offsets:
-                reason = "this tail began at an offset or id when it had one. Use a cursor, or name one"
+                reason = (
+                    "this tail began at an offset or id when it had one. Use a cursor, or name one"
+                )
                 raise partition_required(stream, len(refusal.partitions), reason) from None
             return as_topic(reached or start)
 
@@ -286,8 +288,7 @@ class TailCalls(TopicReadCalls):
 
 
 def _parse_start(stream: str, start: object) -> tuple[Bound, int | None]:
-    """Return a tail's `start` as a position, or else as a time in ms. Raises TypeError, ValueError.
-    """
+    """Return a tail's `start` as a position, or else as a time in ms. Raises TypeError, ValueError."""
     if isinstance(start, str) and looks_like_cursor(start):
         return checked_cursor(stream, start), None
     if isinstance(start, datetime) or (isinstance(start, str) and not start.isdigit()):
