@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cute_logger.replication.errors import LeaseLost, OffsetTrimmed
-from cute_logger.replication.levels import KEPT_TOMBSTONES
+from cute_logger.replication.levels import KEPT_TOMBSTONES, ONE_LOG
 from cute_logger.replication.state.commands import (
     AcquireLease,
     AlterStream,
@@ -171,3 +171,35 @@ def test_checkpoint_keeps_the_removal_and_the_mark() -> None:
     copy = table.copy()
     assert copy.machine.streams["s"].lost_tombstones_end == 4
     assert isinstance(copy.acquire("m"), OffsetTrimmed)
+
+
+def test_lost_tombstone_has_the_pass_that_removed_its_values() -> None:
+    table = Table(ONE_LOG)
+    table.end_pass()
+    cleaned_at = table.machine.applied_index
+    table.now += DAY_MS
+    table.add_segment()
+    table.end_pass()
+    assert table.copy().machine.streams["s"].cleaning_indexes == table.stream.cleaning_indexes
+    table.remove_tombstone()
+    assert table.copy().machine.streams["s"].lost_tombstone == (table.indexes[1], cleaned_at)
+
+
+def test_lost_tombstone_is_bounded_when_the_level_rises() -> None:
+    table = Table()
+    table.end_pass()
+    table.remove_tombstone()
+    assert (table.stream.lost_tombstone, table.stream.cleaning_indexes) == (None, {})
+    table(RaiseLevel(ONE_LOG, table.now))
+    assert table.stream.lost_tombstone == (table.indexes[-1], table.machine.applied_index)
+
+
+def test_files_lag_behind_a_pass_only_once_it_has_ended() -> None:
+    table = Table(ONE_LOG)
+    backlog = table.machine.backlog
+    table.remove_tombstone()
+    assert backlog.behind_finished_passes() == set()
+    table.end_pass()
+    assert backlog.behind_finished_passes() == {table.stream.id}
+    backlog.remove_finished_runs(table.stream.id, lambda _: True)
+    assert backlog.behind_finished_passes() == set()
