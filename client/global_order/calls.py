@@ -148,6 +148,8 @@ class LogCalls(GroupCalls):
         Raises Gap if records in the range were removed; with `on_gap` "skip", pages report them in
         `gaps` instead. Raises SessionLost if the log never reached `after`, if the cluster is not
         `cluster`, or if a cursor lies beyond what a restored cluster has of the old one.
+        Raises UnknownStream if a stream that is named without `*` is restored or recreated during
+        the read, whatever `on_gap` is. A new read from the last cursor has its successor's records.
         """
         since, before = _time_bound_ms("from_time", from_time), _time_bound_ms("to_time", to_time)
         if (until_ms := end_time_ms(until)) is not None:

@@ -76,8 +76,7 @@ async def test_tail_ends(log, streams: str, has_unread: bool, on_gap: str):
         await log.produce("t@1", "unread")
     await recreate(log, "new")
     with pytest.raises(UnknownStream) as raised:
-        while (await anext(tail)).value == b"unread":
-            pass
+        await anext(each async for each in tail if each.value != b"unread")
     successor = await log.stream("t@1" if streams == "t@1" else "t@0")
     assert (raised.value.code, raised.value.replaced_by) == ("stream_replaced", successor.id)
 
@@ -95,12 +94,15 @@ async def test_read_ends_and_its_cursor_stays_valid(log, order: str):
 
 
 async def test_consumer_ends_and_its_group_continues(log):
-    with pytest.raises(UnknownStream):
+    async def consume_and_replace() -> None:
         async with log.consume_log("t", group="g") as consumer:
             async for record in consumer:
                 assert record.value == b"old"
                 await consumer.transact()
                 await recreate(log, "new")
+
+    with pytest.raises(UnknownStream):
+        await consume_and_replace()
     async with log.consume_log("t", group="g", until_empty=True) as consumer:
         assert values([record async for record in consumer]) == ["new"]
 
