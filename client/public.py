@@ -73,6 +73,9 @@ from .record import Record
 from .sync_client import Client
 from .sync_loops import SyncConsumer, SyncIterator, SyncWorker
 from .sync_producer import SyncProducer
+from .sync_table import SyncTable
+from .table import Table
+from .table_contents import Change
 from .work.job import Job
 from .work.worker import Worker
 
@@ -81,6 +84,7 @@ __all__ = [
     "BatchTooLarge",
     "BatchingProducer",
     "BeyondHighWatermark",
+    "Change",
     "Client",
     "ClientUnusable",
     "ClusterInfo",
@@ -141,7 +145,9 @@ __all__ = [
     "SyncConsumer",
     "SyncIterator",
     "SyncProducer",
+    "SyncTable",
     "SyncWorker",
+    "Table",
     "Throttled",
     "TokenInfo",
     "TooStale",

@@ -8,9 +8,7 @@ from typing import Literal
 import msgspec
 
 from ...common.partitions import partition_name
-from ..errors import (
-    PartitionRequired,
-)
+from ..errors import Gap, OffsetTrimmed, PartitionRequired
 from ..models.descriptions import stream_info_from
 from ..parameters.arguments import (
     checked_choice,
@@ -48,6 +46,9 @@ class KeyReadCalls(Calls):
         On a topic it returns the key's last committed record of any partition, with its `stream`;
         `as_of` then raises PartitionRequired. A number as `partition` selects that partition, and
         raises UnknownStream if the topic has fewer. "all" sets `stream` on any stream.
+
+        Raises Gap if that record lies outside its key's partition, and retention or a trim has
+        removed later records from the key's partition: one of them may have replaced it.
         """
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
@@ -83,6 +84,12 @@ class KeyReadCalls(Calls):
         except PartitionRequired as refusal:
             refuse_offsets(refusal, as_of)
             raise
+        except OffsetTrimmed as refusal:
+            raise (_as_gap(refusal) if as_of is None else refusal) from None
         if partition is None:
             return record
         return msgspec.structs.replace(record, stream=record.stream or stream)
+
+
+def _as_gap(refusal: OffsetTrimmed) -> Gap:
+    return Gap(0, refusal.log_start_offset, facts=refusal.facts, detail=refusal.detail)

@@ -36,8 +36,12 @@ _SCHEMA: Final = """
     CREATE TABLE chunks (first INTEGER PRIMARY KEY, records BLOB);
     -- `mark` is twice the record's position, plus 1 if it is selected.
     CREATE TABLE keys (key BLOB, mark INTEGER);
+    CREATE TABLE omitted (position INTEGER PRIMARY KEY);
 """
-_POSITIONS: Final = "SELECT max(mark) / 2 AS position FROM keys GROUP BY key HAVING max(mark) % 2"
+_POSITIONS: Final = """
+    SELECT max(mark) / 2 AS position FROM keys
+    GROUP BY key HAVING max(mark) % 2 AND position NOT IN omitted
+"""
 _FORWARD: Final = f"{_POSITIONS} ORDER BY position"
 _BACKWARD: Final = f"{_POSITIONS} ORDER BY position DESC LIMIT ?"
 _LAST: Final = f"SELECT position FROM ({_BACKWARD}) ORDER BY position"  # noqa: S608  # constants
@@ -103,18 +107,34 @@ class NewestRecords:
                 positions = self._database.execute(_BACKWARD if is_reverse else _LAST, [limit])
             else:
                 positions = self._database.execute(_FORWARD)
-            first, rows, batch = 0, list[_Row | None](), list[Record]()
-            for (position,) in positions:
-                if not 0 <= position - first < len(rows):
-                    if batch:
-                        yield batch
-                    first, stored = self._database.execute(_CHUNK, [position]).fetchone()
-                    rows, batch = _decode_rows(lz4.block.decompress(stored)), []
-                row = rows[position - first]
-                assert row is not None
-                batch.append(_record_of(row, with_streams))
-            if batch:
-                yield batch
+            for rows in self._rows_at(positions):
+                yield [_record_of(row, with_streams) for row in rows.values()]
+
+    def omit(self, is_omitted: Callable[[Record], bool]) -> int:
+        """Leave out some of the wanted newest records, after the last `add`; return how many."""
+        self._write_window()
+        count = 0
+        with _reporting_failures():
+            for rows in self._rows_at(self._database.execute(_FORWARD)):
+                found = [[at] for at, row in rows.items() if is_omitted(_record_of(row, True))]
+                self._database.executemany("INSERT INTO omitted VALUES (?)", found)
+                count += len(found)
+        return count
+
+    def _rows_at(self, positions: Iterable[tuple[int]]) -> Iterator[dict[int, _Row]]:
+        """Yield the rows by position, those of one chunk together."""
+        first, rows, batch = 0, list[_Row | None](), dict[int, _Row]()
+        for (position,) in positions:
+            if not 0 <= position - first < len(rows):
+                if batch:
+                    yield batch
+                first, stored = self._database.execute(_CHUNK, [position]).fetchone()
+                rows, batch = _decode_rows(lz4.block.decompress(stored)), {}
+            row = rows[position - first]
+            assert row is not None
+            batch[position] = row
+        if batch:
+            yield batch
 
     def _write_window(self) -> None:
         chunk: dict[bytes, Record] = {}

@@ -12,8 +12,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 
+from cute_logger.client.api.trims import PartitionStarts
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.global_order.pages import in_pieces
+from cute_logger.client.models.log import LogPage
 from cute_logger.client.record import Record
 from cute_logger.client.tail.tail import OnGap
 from cute_logger.common.partitions import public_name
@@ -26,6 +28,7 @@ class CommitReader:
 
     def __init__(self, client: AsyncClient, streams: str, on_gap: OnGap) -> None:
         self._client, self._streams, self._on_gap = client, streams, on_gap
+        self.starts = PartitionStarts()
         self._cursor: int | str = 0
         self._run_starts: dict[str, int] = {}
         self._run_ends: dict[str, int] = {}
@@ -45,6 +48,7 @@ class CommitReader:
             async with aclosing(in_pieces(pages)):
                 async for page in pages:
                     self._cursor = page.cursor
+                    self._note_starts(page)
                     if ends:
                         self._extend_runs(page.records)
                     yield page.records
@@ -62,6 +66,12 @@ class CommitReader:
         return {
             public_name(each.name): each.high_watermark for each in listed if is_compacted(each)
         }
+
+    def _note_starts(self, page: LogPage) -> None:
+        self.starts.note(page.records)
+        for gap in page.gaps:
+            if gap.stream is not None:
+                self.starts.note_gap(gap.stream)
 
     def _extend_runs(self, records: list[Record]) -> None:
         for record in records:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,6 +17,7 @@ from .global_order import check_patterns
 if TYPE_CHECKING:
     from ....client import AsyncClient, Record
     from ....client.tail.tail import OnGap
+    from ...current.newest_records import NewestRecords
     from ...current.selection import Selection
 
 current_option = click.option(
@@ -57,19 +58,12 @@ async def read_current(
 ) -> AsyncGenerator[tuple[None, list[Record]]]:
     """Yield the current records that match, in the form that `print_all` takes."""
     from ....storage.errors import StorageError
-    from ...current.newest_records import NewestRecords
-    from ...current.reading import CommitReader
 
     with_streams = await _check_stream(client, stream, has_history=has_history)
     selection = _selection(client, stream, start, stop or Position(), filters)
     await selection.check()
-    batches = CommitReader(client, stream, on_gap).batches(filters.get("key"))
     try:
-        with NewestRecords(selection.accepts) as newest:
-            async with aclosing(batches):
-                async for records in batches:
-                    await selection.prepare(records)
-                    newest.add(records)
+        with await _read_newest(client, stream, selection, on_gap, filters.get("key")) as newest:
             if count := newest.keyless_count:
                 told = "1 record has" if count == 1 else f"{count} records have"
                 click.echo(f"cute: {told} no key, and so no current value", err=True)
@@ -80,6 +74,30 @@ async def read_current(
                 await asyncio.sleep(0)  # lets Ctrl-C end the command
     except StorageError as error:
         raise click.ClickException(str(error)) from error
+
+
+async def _read_newest(
+    client: AsyncClient, stream: str, selection: Selection, on_gap: OnGap, key: str | None
+) -> NewestRecords:
+    """Return the current records, and report the keys whose value is in doubt."""
+    from ...current.doubts import Doubts
+    from ...current.newest_records import NewestRecords
+    from ...current.reading import CommitReader
+
+    with ExitStack() as unless_returned:
+        newest = unless_returned.enter_context(NewestRecords(selection.accepts))
+        reader = CommitReader(client, stream, on_gap)
+        async with aclosing(reader.batches(key)) as batches:
+            async for records in batches:
+                await selection.prepare(records)
+                newest.add(records)
+        doubts = Doubts(stream, reader.starts)
+        if await doubts.look_up(client) and (count := newest.omit(doubts.concern)):
+            if key is not None:  # the records of other keys may dispel the doubt
+                return await _read_newest(client, stream, selection, on_gap, None)
+            click.echo(f"cute: {doubts.summary(count)}", err=True)
+        unless_returned.pop_all()
+        return newest
 
 
 async def _check_stream(client: AsyncClient, stream: str, *, has_history: bool) -> bool:
