@@ -144,7 +144,7 @@ class Twins:
         partitions = sorted({self._any_partition() for _ in range(3)})
         batches = [self._records(most=2) for _ in partitions]
         await self.log.transact([TxAppend("plain", [each for batch in batches for each in batch])])
-        await self.log.transact([*map(TxAppend, partitions, batches)])
+        await self.log.transact([*map(TxAppend, partitions, batches, strict=True)])
 
     async def _import(self) -> None:
         """Import one key's records from several partitions; a copy keeps no order between keys."""
