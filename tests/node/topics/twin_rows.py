@@ -150,7 +150,7 @@ async def tail_pages(twin: Twin, rng: Random) -> object:
 async def read_log(twin: Twin, rng: Random) -> object:
     log, options = twin.log, text_filters(rng) | some(rng, order="desc")
     return (
-        seen([each async for each in log.read_log(twin.name, **options)]),
+        seen(await log.read_log(twin.name, **options)),
         await of_pages(log.read_log_pages(twin.name, **options, **times(rng))),
         seen((await log.read_log_page(twin.name, limit=10_000, **options)).records),
     )
@@ -188,7 +188,8 @@ async def count(twin: Twin, rng: Random) -> object:
 
 @row("search")
 async def search(twin: Twin, rng: Random) -> object:
-    return seen(await twin.log.search(twin.name, **a_search(rng), **some(rng, limit=5)))
+    options = a_search(rng) | some(rng, limit=5)
+    return seen([each async for each in twin.log.search(twin.name, **options)])
 
 
 @row("search_page", "search_pages")
@@ -252,7 +253,7 @@ async def group_that_crashes(twin: Twin, rng: Random) -> object:
 @row("cute group commit")
 async def moved_group(twin: Twin, rng: Random) -> object:
     group = twin.new_group()
-    await twin.cute(f"group commit {group} NAME {a_time(rng).isoformat()} --yes")
+    await twin.cute(f"group commit {group} NAME {a_time(rng).isoformat()}")
     async with twin.log.consume(twin.name, group=group, until_empty=True) as records:
         return seen([each async for each in records])
 
@@ -317,7 +318,7 @@ async def http_pages(twin: Twin, rng: Random, what: str, fields: dict[str, Any])
     """Send each page's request to another node."""
     found: list[tuple] = []
     fields = fields | {"limit": 6} | some(rng, order="desc")
-    method, form = ("POST", "json") if "query" in fields else ("GET", "params")
+    method, form = ("POST", "json") if "any" in fields else ("GET", "params")
     first, path = rng.randrange(3), f"/v1/streams/{twin.name}/{what}"
     while True:
         node = twin.nodes[(first + len(found)) % len(twin.nodes)]
@@ -336,14 +337,15 @@ async def http_search(twin: Twin, rng: Random) -> object:
 
 @row("POST /v1/streams/{stream}/search")
 async def http_query(twin: Twin, rng: Random) -> object:
-    return await http_pages(twin, rng, "search", {"query": [{"user": "a"}, {"user": "c"}]})
+    items = [[{"index": "user", "eq": user}] for user in "ac"]
+    return await http_pages(twin, rng, "search", {"any": items})
 
 
 @row("GET /v1/streams/{stream}/keys/{key}", "GET /v1/streams/{stream}/keys")
 async def http_key(twin: Twin, rng: Random) -> object:
     key = rng.choice(await get(twin, rng))[0].decode()
     path = f"/v1/streams/{twin.name}/keys{rng.choice(['/', '?key='])}{key}"
-    return (await rng.choice(twin.nodes).call("GET", path, status=200))["record"]["value"]
+    return (await rng.choice(twin.nodes).call("GET", path, status=200))["value"]
 
 
 @row("GET /v1/log")
