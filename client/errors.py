@@ -273,6 +273,7 @@ class Gap(OffsetTrimmed):
 
     In the global order these are Raft indexes, and `facts["gaps"]` has a `LogGap` for each stream.
     From a worker they bound the removed jobs, and `facts` has their `count` and `reason`.
+    From `get` they are offsets in the key's partition, `facts["stream"]`.
     """
 
     def __init__(

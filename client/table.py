@@ -39,7 +39,7 @@ class TableMapping(Mapping[bytes, Record]):
         return contents
 
     def __getitem__(self, key: bytes | str) -> Record:
-        encoded = key.encode(errors="surrogateescape") if isinstance(key, str) else key
+        encoded = key.encode(errors="surrogatepass") if isinstance(key, str) else key
         record = self._contents().records.get(encoded)
         if record is None or record.value is None:
             raise KeyError(key)

@@ -31,6 +31,7 @@ from .global_order.source import NodePages
 from .host.loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from .host.uptime import uptime_s
 from .models.log import LogPage
+from .older_nodes.tombstones import without_tombstones
 from .older_nodes.trims import table_refusal
 from .record import Record
 from .table_contents import Contents
@@ -73,8 +74,7 @@ class Follower:
         self._first = self.position
         self._trims: Trims
         pages = NodePages(client._caller, client._timeout)
-        self._read = pages.log_page_reader(self._first, None)
-        self._poll = pages.log_page_reader(replace(self._first, wait_ms=POLL_MS), None)
+        self._read_page = pages.log_page_reader(replace(self._first, wait_ms=POLL_MS), None)
         self._check_due_at = 0.0
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -164,7 +164,7 @@ class Follower:
             while True:
                 if poll is None:
                     poll = asyncio.ensure_future(
-                        self._poll(replace(self.position, wait_ms=POLL_MS))
+                        self._read(replace(self.position, wait_ms=POLL_MS))
                     )
                     poll.add_done_callback(self._on_polled)
                 with suppress(TimeoutError):
@@ -270,6 +270,13 @@ class Follower:
         if stream_id not in (None, trims.id):
             raise UnknownStream(f"stream {self.stream} was replaced", code="stream_replaced")
         return trims
+
+    async def _read(self, position: LogOptions) -> LogPage:
+        try:
+            return await self._read_page(position.for_request())
+        except Refused as refusal:
+            without_tombstones(position, refusal)  # older nodes: raises if they are the cause
+            raise
 
     async def _read_to_end(self, position: LogOptions, newest: dict[bytes, Record]) -> LogOptions:
         while True:

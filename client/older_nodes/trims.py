@@ -12,6 +12,6 @@ def lacks_trims(refusal: Refused) -> bool:
 
 def table_refusal() -> InvalidRequest:
     return InvalidRequest(
-        "a table needs feature level 11: upgrade all nodes, and lift `feature_level_max`",
+        "a table needs feature level 11: finish the upgrade of the cluster",
         facts={"reason": "feature_level"},
     )

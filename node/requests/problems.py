@@ -164,7 +164,9 @@ TABLE: Final[Mapping[str, Row]] = {
         410,
         "Records at this offset were removed",
         "Continue at `log_start_offset`; the records in between are gone. A range of time is"
-        " whole from `trimmed_until` on. For a lease: the group has missed tombstones of `stream`"
+        " whole from `trimmed_until` on. For a key of a topic: a record that was removed from its"
+        " partition `stream` may have replaced the retained value. For a lease:"
+        " the group has missed tombstones of `stream`"
         " between `gap_start` and `gap_end`.",
         ("log_start_offset", "high_watermark", "stream", "trimmed_until", "gap_start", "gap_end"),
     ),

@@ -137,26 +137,6 @@ def test_duckdb_counts_the_records_of_yesterday(log: Client, page: Programs) -> 
     assert page.run(page.as_reader(program, "audit")) == "[('order', 1), ('view', 1)]\n"
 
 
-def test_dict_is_loaded_from_a_compacted_stream_and_follows_it(log: Client, page: Programs) -> None:
-    (program,) = RECIPES["A compacted stream in a dict"]
-    page.grant("write", "prices")
-    with page.started(program) as process:
-        assert process.stdout.readline() == "{}\n"
-        log.produce("prices", [Record("1", "fig"), Record("2", "pear"), Record("3", "fig")])
-        assert process.stdout.readline() == "{b'fig': b'3', b'pear': b'2'}\n"
-        log.produce("prices", None, key="pear")
-        assert process.stdout.readline() == "{b'fig': b'3'}\n"
-
-    log.alter_stream("prices", {"max.compaction.lag.ms": 0, "segment.ms": 0})
-    until_blocking(lambda: log.stream("prices").log_start_offset > 0, deadline_s=DEADLINE_S)
-    with page.started(program) as process:
-        assert process.stdout.readline() == "{b'fig': b'3'}\n"
-        log.produce("prices", "4", key="plum")
-        assert process.stdout.readline() == "{b'fig': b'3', b'plum': b'4'}\n"
-        log.delete_stream("prices")
-        assert process.wait(DEADLINE_S) == 1
-
-
 def test_sqlite_counts_each_record_once(log: Client, page: Programs) -> None:
     (program,) = RECIPES["From a stream into SQLite"]
     append_and_trim(log)

@@ -88,6 +88,7 @@ WAYS = {
     "GET /v1/streams/{stream}/search": Way("read", f"{S}/search?index=by-key&eq=k"),
     "GET /v1/streams/{stream}/counts": Way("read", f"{S}/counts?where=a=b&by=c"),
     "GET /v1/streams/{stream}/partitioner": Way("read", f"{S}/partitioner"),
+    "GET /v1/streams/{stream}/trims": Way("read", f"{S}/trims"),
     "POST /v1/streams/{stream}/partitioner": Way("write", f"{S}/partitioner"),
     "GET /v1/streams/{stream}/hints": Way("read", f"{S}/hints?where=a=b"),
     "POST /v1/streams/{stream}/search": Way("read", f"{S}/search", {"any": [[]]}),
