@@ -90,10 +90,10 @@ class CsvTable:
     def __exit__(self, *details: object) -> None:
         self._rows.__exit__(*details)
 
-    def add(self, records: Iterable[Record], stream: str | None = None) -> None:
-        """Add rows. `stream` is the partition of records that name none. Raises TooManyFields."""
+    def add(self, records: Iterable[Record]) -> None:
+        """Add rows. Raises TooManyFields."""
         for record in records:
-            cells = self._cells_of(record, stream)
+            cells = self._cells_of(record)
             line = ",".join(cells)
             if len(line) > SHEET_CELL_CHARS_MAX:
                 self._long_row_count += max(map(len, cells)) > SHEET_CELL_CHARS_MAX + 2
@@ -129,9 +129,9 @@ class CsvTable:
                 f" one: {self._long_row_count}"
             )
 
-    def _cells_of(self, record: Record, stream: str | None) -> list[str]:
+    def _cells_of(self, record: Record) -> list[str]:
         text = self._style.text
-        cells = [text(record.stream or stream or "")] if self._has_streams else []
+        cells = [text(record.stream or "")] if self._has_streams else []
         # Unless each row begins with a quote, a line break can make Gnumeric guess a separator.
         cells.append(str(record.offset) if self._is_raw else f'"{record.offset}"')
         cells.append(_time_cell(record.timestamp))

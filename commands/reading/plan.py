@@ -1,106 +1,104 @@
-"""The steps of a read that ends: its ranges, the way to read their pages, and their merge."""
+"""The steps of a read that ends: its bounds, and the way to read the pages between them."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
 
 from ...client.async_client import AsyncClient
-from ...client.read_budget import PAGE_RECORDS_MAX
-from .merge import merge_by_time
-from .merge_budget import MergeBudget
-from .pages import Filters, Found, OnNote, ReadPages
+from ...client.models.streams import Page
+from ...client.partitions import OFFSET_REASON, partition_required
+from ...common.partitions import is_partition
+from .last_records import before_last, find_last
+from .pages import PAGE_RECORDS, Bound, Filters, Found, OnNote, ReadPages
 from .position import Position
-from .ranges import Range, Ranges, absolute_offset, look_up_ranges, resolve_offset
 from .time_range import in_time_range
 
 
+async def is_topic(client: AsyncClient, stream: str, *bounds: Position | None) -> bool:
+    """Return whether `stream` is the name of a whole topic.
+
+    Raises UnknownStream; PartitionRequired if it is, and one of `bounds` is a positive offset.
+    """
+    partitions = (await client.stream(stream)).partitions
+    if is_partition(stream) or not partitions:
+        return False
+    if any(each is not None and (each.offset or 0) > 0 for each in bounds):
+        raise partition_required(stream, len(partitions), OFFSET_REASON)
+    return True
+
+
 class ReadPlan(NamedTuple):
-    """A read of a stream or topic. Offsets apply to each partition."""
+    """A read of a stream or topic."""
 
-    start: Position
-    stop: Position
+    read: ReadPages
+    """The reader of a range; for a topic, one that takes places."""
+    is_topic: bool
     filters: Filters
-    count_max: int | None
-    """Most records that the caller will take."""
-    last: int | None
-    """If given, only so many of the newest records are read."""
-    is_reverse: bool
     on_note: OnNote
+    start: Position = Position()
+    stop: Position = Position()
+    count_max: int | None = None
+    """Most records that the caller will take."""
+    last: int | None = None
+    """If given, only so many of the newest records are read."""
+    is_reverse: bool = False
+    append_time: bool = False
+    has_history: bool = False
 
-    async def ranges(self, client: AsyncClient, names: list[tuple[str, str | None]]) -> Ranges:
-        """Return the offsets to read in the partitions `names`, which is from `partitions_of`.
-
-        A bound that is given as a time is left as None.
-        """
-
-        async def range_of(name: str) -> Range:
-            first = await resolve_offset(
-                client, name, self.start.offset, self.filters, self.on_note
-            )
-            end = await resolve_offset(client, name, self.stop.offset, self.filters, self.on_note)
-            end = await absolute_offset(client, name, end)
-            if len(names) > 1 and (self.is_reverse or self.last is not None):
-                # A merge may read a range again, when its end has moved.
-                first = await absolute_offset(client, name, first)
-            return Range(name, first, end)
-
-        return await look_up_ranges(names, range_of)
-
-    def page_reader(
-        self, client: AsyncClient, *, append_time: bool, has_history: bool
-    ) -> ReadPages:
-        """Return the function that reads a range's pages, selected by the filters and times."""
-        read: ReadPages = partial(client.read_pages, append_time=append_time, **self.filters)
-        is_unbounded = {self.stop.timestamp, self.count_max, self.last} == {None}
-        is_bulk = is_unbounded and not (self.is_reverse or self.filters or has_history)
-        return in_time_range(client, read, self.start, self.stop, self.on_note, is_bulk=is_bulk)
-
-    async def records(self, read: ReadPages, ranges: Ranges) -> Found:
-        """Return a generator of the records in `ranges`; `read` is from `page_reader`."""
-        since = self.start.timestamp
+    async def records(self, client: AsyncClient, stream: str) -> Found:
+        """Find the bounds, and return a generator of the records between them."""
+        start, stop = await self._start(stream), await self._stop(client, stream)
+        read, since, count = self._page_reader(client), self.start.timestamp, None
         if self.last is not None:
-            newest = await newest_ranges(read, ranges, since, self.last, self.on_note)
-            return find_records(read, newest, None, self.count_max, self.on_note)
-        return find_records(
-            read, ranges, since, self.count_max, self.on_note, is_reverse=self.is_reverse
+            size = min(PAGE_RECORDS, self.last)
+            newest = read(stream, start, stop, timestamp=since, page_records=size, order="desc")
+            start, count, _ = await find_last(newest, self.last)
+            since = None
+        size = min(PAGE_RECORDS, self.count_max or PAGE_RECORDS, count or PAGE_RECORDS)
+        order = "desc" if self.is_reverse else "asc"
+        pages = read(stream, start, stop, timestamp=since, page_records=size, order=order)
+        return _first_records(pages, count)
+
+    async def _start(self, stream: str) -> Bound:
+        """Return the start, unless it is a time. With filters, a negative one counts matches."""
+        offset = self.start.offset
+        if offset is None or offset >= 0 or not self.filters:
+            return offset
+        return await before_last(self.read, stream, -offset, self.filters, self.on_note)
+
+    async def _stop(self, client: AsyncClient, stream: str) -> Bound:
+        """Return the end, unless it is a time, in a form that later appends do not move."""
+        offset = self.stop.offset
+        if offset is None or offset >= 0:
+            return offset
+        if self.filters or self.is_topic:
+            return await before_last(self.read, stream, -offset, self.filters, self.on_note)
+        page = await client.read_page(stream, offset, limit=1)
+        return page.records[0].offset if page.records else page.high_watermark
+
+    def _page_reader(self, client: AsyncClient) -> ReadPages:
+        """Return the function that reads a range's pages, selected by the filters and times."""
+        read: ReadPages = partial(self.read, append_time=self.append_time, **self.filters)
+        is_unbounded = {self.stop.timestamp, self.count_max, self.last} == {None}
+        is_bulk = is_unbounded and not (self.is_reverse or self.filters or self.has_history)
+        return in_time_range(
+            client,
+            read,
+            self.start,
+            self.stop,
+            self.on_note,
+            is_bulk=is_bulk,
+            is_topic=self.is_topic,
         )
 
 
-def find_records(
-    read: ReadPages,
-    ranges: Ranges,
-    timestamp: int | None,
-    count_max: int | None,
-    on_note: OnNote,
-    *,
-    is_reverse: bool = False,
-) -> Found:
-    """Return the records in `ranges`, merged by time if there are several partitions."""
-    size = min(PAGE_RECORDS_MAX, count_max or PAGE_RECORDS_MAX)
-    order = "desc" if is_reverse else "asc"
-    read_partition = read if None in ranges else MergeBudget(read, count_max).pages
-    partitions = {
-        label: read_partition(*each, timestamp=timestamp, page_records=size, order=order)
-        for label, each in ranges.items()
-    }
-    return merge_by_time(partitions, on_note, is_reverse=is_reverse)
-
-
-async def newest_ranges(
-    read: ReadPages, ranges: Ranges, timestamp: int | None, count: int, on_note: OnNote
-) -> Ranges:
-    """Return, per partition, the offset range that holds its part of the `count` newest records."""
-    newest: dict[str | None, Range] = {}
-    found = find_records(read, ranges, timestamp, count, on_note, is_reverse=True)
-    async with aclosing(found):
-        while count > 0 and (part := await anext(found, None)):
-            label, records = part[0], part[1][:count]
-            if not records:
-                continue  # a page may have none that match
-            first, last = records[-1].offset or 0, records[0].offset or 0
-            _, _, stop = newest.get(label, (None, None, last + 1))
-            newest[label] = Range(ranges[label].stream, first, stop)
-            count -= len(records)
-    return newest
+async def _first_records(pages: AsyncGenerator[Page], count: int | None) -> Found:
+    """Yield the records of `pages`: all, or the first `count`."""
+    async with aclosing(pages):
+        while count != 0 and (page := await anext(pages, None)) is not None:
+            records = page.records if count is None else page.records[:count]
+            count = None if count is None else count - len(records)
+            yield records

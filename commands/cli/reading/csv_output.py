@@ -91,8 +91,8 @@ async def printing_csv(
     from ....storage.errors import StorageError
     from ...formats.csv_table import CsvTable, TooManyFields
 
-    def add_rows(records: Iterable[Record], stream: str | None = None) -> bytes:
-        table.add(records, stream)
+    def add_rows(records: Iterable[Record]) -> bytes:
+        table.add(records)
         return b""
 
     try:

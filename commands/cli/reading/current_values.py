@@ -54,7 +54,7 @@ async def read_current(
     last: int | None = None,
     is_reverse: bool = False,
     **filters: Any,
-) -> AsyncGenerator[tuple[None, list[Record]]]:
+) -> AsyncGenerator[list[Record]]:
     """Yield the current records that match, in the form that `print_all` takes."""
     from ....storage.errors import StorageError
     from ...current.newest_records import NewestRecords
@@ -76,7 +76,7 @@ async def read_current(
             for records in newest.batches(
                 last=last, is_reverse=is_reverse, with_streams=with_streams
             ):
-                yield None, records
+                yield records
                 await asyncio.sleep(0)  # lets Ctrl-C end the command
     except StorageError as error:
         raise click.ClickException(str(error)) from error

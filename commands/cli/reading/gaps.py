@@ -4,17 +4,35 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from functools import partial
 from typing import Any
 
 import click
 
+from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import Gap, OffsetTrimmed
+from cute_logger.client.global_order.places import Place
+from cute_logger.client.internal import topic_pages
 from cute_logger.client.models.streams import Page
-from cute_logger.commands.reading.pages import ReadPages
+from cute_logger.commands.reading.pages import Bound, ReadPages
 
 skip_gaps_option = click.option(
     "skip_gaps", "--skip-gaps", is_flag=True, help="Skip removed records instead of failing."
 )
+
+
+def page_reader(client: AsyncClient, *, is_topic: bool, skips_gaps: bool) -> ReadPages:
+    """Return the function that reads a range of a stream or topic."""
+    of_topic: ReadPages = partial(topic_pages, client, on_gap="skip" if skips_gaps else "raise")
+    of_stream: ReadPages = client.read_pages
+    if skips_gaps:
+        of_stream = partial(pages_skipping_gaps, of_stream)
+
+    def read(stream: str, *bounds: Bound | str, **options: Any) -> AsyncGenerator[Page]:
+        has_grown = any(isinstance(each, Place) for each in bounds)  # since it was described
+        return (of_topic if is_topic or has_grown else of_stream)(stream, *bounds, **options)
+
+    return read
 
 
 async def pages_skipping_gaps(

@@ -22,15 +22,12 @@ from cute_logger.client.parameters.arguments import checked_patterns
 from cute_logger.client.record import Record
 from cute_logger.common.partitions import EVERY_PARTITION, topic_of
 
+from ...reading.pages import Found
 from ...reading.position import Position
 
 if TYPE_CHECKING:
     from cute_logger.client.async_client import AsyncClient
 
-Records = AsyncGenerator[tuple[None, list[Record]]]
-"""Records in the form that `print_all` takes. The partition label is None, because each record
-carries its own stream name.
-"""
 Pages = AsyncGenerator[LogPage]
 
 LATER_RECORDS_TOLD = 500_000
@@ -49,7 +46,7 @@ async def read_global_order(
     count_max: int | None = None,
     is_reverse: bool = False,
     **options: Any,
-) -> Records:
+) -> Found:
     """Yield the records of the global order in `[start, stop)`, or only the newest `last` of them.
 
     `options` are as in `read_log`.
@@ -60,7 +57,7 @@ async def read_global_order(
     if last is not None:
         pages = _read_pages(client, streams, start, stop, last, order="desc", **options)
         newest, _ = await _first_records(pages, last)
-        yield None, newest if is_reverse else newest[::-1]
+        yield newest if is_reverse else newest[::-1]
         return
     order = "desc" if is_reverse else "asc"
     pages = _read_pages(
@@ -68,7 +65,7 @@ async def read_global_order(
     )
     async with aclosing(pages):
         async for page in pages:
-            yield None, page.records
+            yield page.records
 
 
 async def tail_global_order(
@@ -78,7 +75,7 @@ async def tail_global_order(
     last: int | None,
     filters: Mapping[str, Any],
     on_gap: Literal["skip", "raise"],
-) -> Records:
+) -> Found:
     """Yield the records of the global order from `start` on, or the newest `last` records, and then
     new records as they arrive.
     """
@@ -89,7 +86,7 @@ async def tail_global_order(
         newest, end = await _newest_records(
             client, streams, last or -(start.offset or 0), **filters
         )
-        yield None, newest[::-1]
+        yield newest[::-1]
         options = {**filters, "after": end}
     elif start.timestamp:
         end = (await client.read_log_page(streams, until=0)).index
@@ -97,14 +94,11 @@ async def tail_global_order(
     async with aclosing(pages):
         async for page in pages:
             # What arrives from now on is printed whatever its time.
-            yield (
-                None,
-                [
-                    each
-                    for each in page.records
-                    if (each.index or 0) > end or (each.timestamp or 0) >= since
-                ],
-            )
+            yield [
+                each
+                for each in page.records
+                if (each.index or 0) > end or (each.timestamp or 0) >= since
+            ]
 
 
 async def index_before_last(client: AsyncClient, streams: str, count: int) -> int:

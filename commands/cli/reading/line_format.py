@@ -42,10 +42,10 @@ _members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _string = msgspec.json.Decoder(str).decode
 
 
-def as_lines(records: Iterable[Record], stream: str | None = None) -> bytes:
-    """Format records as log lines. Those of a pattern show their stream; partitions do not."""
+def as_lines(records: Iterable[Record], *, shows_streams: bool = True) -> bytes:
+    """Format records as log lines; with `shows_streams`, each with its `stream` if it has one."""
     paint = colorizer()
-    lines = [_format_line(record, paint, None if stream else record.stream) for record in records]
+    lines = [_format_line(each, paint, each.stream if shows_streams else None) for each in records]
     return ColoredText("".join(lines).encode(errors="backslashreplace"))
 
 

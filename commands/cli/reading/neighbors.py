@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import click
 from msgspec.structs import replace
@@ -24,10 +24,10 @@ FILTER_DISTANCE: Final = 100_000
 """Offsets on each side of a match in which a filter looks; a rare value would scan the stream."""
 WINDOWS_BYTES_MAX: Final = 16 * MiB
 """Memory of the records that are kept between two matches, in all partitions."""
-_AHEAD_BYTES_MAX: Final = 2 * MiB
-_MATCH_BYTES: Final = 256 * KiB
+AHEAD_BYTES_MAX: Final = 2 * MiB
+MATCH_BYTES: Final = 256 * KiB
 """Size of the read-ahead that costs about half as much as the two requests for one match."""
-_SCAN_SPEEDUP: Final = 8
+SCAN_SPEEDUP: Final = 8
 """Number of records that a node's filter rejects for the cost of one that is fetched."""
 _RECORD_BYTES: Final = 256
 """Memory of a record, besides its key, value and headers."""
@@ -37,7 +37,7 @@ class Source(NamedTuple):
     """The records among which a match has its neighbors."""
 
     stream: str
-    """The name of one partition."""
+    """The name of one partition, or of a topic."""
     where: str | None
 
     def reach(self, offset: int) -> tuple[int, float]:
@@ -48,10 +48,42 @@ class Source(NamedTuple):
 
 
 class Neighbors(NamedTuple):
-    """The records on both sides of a match, each in the order of their offsets."""
+    """The records on both sides of a match, each from oldest to newest."""
 
     older: list[Record]
     newer: list[Record]
+
+
+class _Sized(Protocol):
+    size: int
+
+
+class Windows[W: _Sized]:
+    """The windows of records that are kept between two matches, within `WINDOWS_BYTES_MAX`."""
+
+    def __init__(self) -> None:
+        self._windows: dict[Source, W] = {}
+        """The windows, the least recently used first."""
+        self._size = 0
+
+    @property
+    def share(self) -> int:
+        """Bytes that a window which has been taken may read ahead."""
+        return WINDOWS_BYTES_MAX // (2 * (len(self._windows) + 1))
+
+    def take(self, source: Source) -> W | None:
+        """Remove and return the window of a source, if it has one."""
+        if (window := self._windows.pop(source, None)) is not None:
+            self._size -= window.size
+        return window
+
+    def keep(self, source: Source, window: W) -> None:
+        """Add a window unless it is empty, and drop the oldest ones that no longer fit."""
+        if window.size:
+            self._windows[source] = window
+            self._size += window.size
+        while self._size > WINDOWS_BYTES_MAX:
+            self.take(next(iter(self._windows)))
 
 
 @dataclass(slots=True)
@@ -76,9 +108,9 @@ class _Window:
     def move_to(self, offset: int) -> None:
         """Account for the next match: it earns credit, and its distance spends some."""
         span = offset_of(self.records[-1]) - offset_of(self.records[0]) + 1
-        offset_cost = max(self.size // span, self.record_size // _SCAN_SPEEDUP)
-        credit = self.credit + _MATCH_BYTES - abs(offset - self.latest) * offset_cost
-        self.credit = min(max(0, credit), _MATCH_BYTES + _AHEAD_BYTES_MAX)
+        offset_cost = max(self.size // span, self.record_size // SCAN_SPEEDUP)
+        credit = self.credit + MATCH_BYTES - abs(offset - self.latest) * offset_cost
+        self.credit = min(max(0, credit), MATCH_BYTES + AHEAD_BYTES_MAX)
         self.latest, self.is_ascending = offset, offset > self.latest
 
     def neighbors(self, source: Source, before: int, after: int) -> Neighbors | None:
@@ -106,30 +138,19 @@ class NeighborReader:
 
     def __init__(self, client: AsyncClient, before: int, after: int) -> None:
         self._client, self._before, self._after = client, before, after
-        self._windows: dict[Source, _Window] = {}
-        """The windows, the least recently used first."""
-        self._size = 0
-        """Memory of all windows, in bytes."""
+        self._windows = Windows[_Window]()
 
     async def read(self, source: Source, match: Record) -> Neighbors:
         """Return the neighbors of a match; fewer if the source has no more within its reach."""
-        if (window := self._windows.pop(source, None)) is None:
+        if (window := self._windows.take(source)) is None:
             window = _Window(offset_of(match))
         else:
-            self._size -= window.size
             window.move_to(offset_of(match))
         found = window.neighbors(source, self._before, self._after)
         if found is None:
             found = await self._refill(source, window, match)
-        self._keep(source, window)
+        self._windows.keep(source, window)
         return found
-
-    def _keep(self, source: Source, window: _Window) -> None:
-        if window.records:
-            self._windows[source] = window
-            self._size += window.size
-        while self._size > WINDOWS_BYTES_MAX:
-            self._size -= self._windows.pop(next(iter(self._windows))).size
 
     async def _refill(self, source: Source, window: _Window, match: Record) -> Neighbors:
         """Fetch the neighbors of a match, and replace the window's records."""
@@ -141,13 +162,13 @@ class NeighborReader:
         )
         found = Neighbors((older or [])[::-1], newer or [])
         if older is None or newer is None:
-            window.records = []
+            window.records, window.size = [], 0
             return found
         # Only a match from the global order has an index; as a neighbor it must not.
         window.records = [*found.older, replace(match, index=None), *found.newer]
         window.start = offset_of(older[-1]) if len(older) == self._before else start
         window.stop = offset_of(newer[-1]) + 1 if len(newer) == self._after else stop
-        window.size = _size_of(window.records)
+        window.size = size_of(window.records)
         try:
             await self._read_ahead(source, window, match)
         except Refused:  # such as a gap, which concerns the user only if it is next to a match
@@ -171,14 +192,13 @@ class NeighborReader:
             if until < trimmed.log_start_offset <= offset:  # only the far end of the reach is gone
                 start = trimmed.log_start_offset
                 return await self._read_side(source, match, offset, start, limit, order)
-            click.echo(f"cute: the records around offset {match.offset} were removed", err=True)
+            warn_of_removed(match)
             return None
         return _labeled(records, match)
 
     async def _read_ahead(self, source: Source, window: _Window, match: Record) -> None:
         """Extend the window in the direction of its matches, as far as its credit allows."""
-        share = WINDOWS_BYTES_MAX // (2 * (len(self._windows) + 1))
-        size = min(window.credit - _MATCH_BYTES, share)  # two close matches may be chance
+        size = min(window.credit - MATCH_BYTES, self._windows.share)  # two matches may be chance
         limit = min(size // window.record_size, PAGE_RECORDS)
         if limit <= 0 or (window.stop == inf if window.is_ascending else window.start == 0):
             return
@@ -187,12 +207,12 @@ class NeighborReader:
             public_name(source.stream),
             last + 1 if window.is_ascending else first,
             limit=limit,
-            max_bytes=size if source.where is None else min(size * _SCAN_SPEEDUP, PAGE_BYTES),
+            max_bytes=size if source.where is None else min(size * SCAN_SPEEDUP, PAGE_BYTES),
             order="asc" if window.is_ascending else "desc",
             **self._options(source, match),
         )
         records = _labeled(page.records, match)
-        window.size += _size_of(records)
+        window.size += size_of(records)
         if window.is_ascending:
             window.records += records
             is_at_end = page.next_offset >= page.high_watermark
@@ -211,6 +231,11 @@ class NeighborReader:
         }
 
 
+def warn_of_removed(match: Record) -> None:
+    where = "" if match.stream is None else f" of {match.stream}"
+    click.echo(f"cute: the records around offset {match.offset}{where} were removed", err=True)
+
+
 def offset_of(record: Record) -> int:
     return record.offset or 0
 
@@ -222,7 +247,7 @@ def _labeled(records: list[Record], match: Record) -> list[Record]:
     return [replace(each, stream=match.stream) for each in records]
 
 
-def _size_of(records: Sequence[Record]) -> int:
+def size_of(records: Sequence[Record]) -> int:
     size = sum(len(each.key or b"") + len(each.value or b"") for each in records)
     headers = (header for each in records if each.headers for header in each.header_list)
     size += sum(_RECORD_BYTES + len(name) + len(value or b"") for name, value in headers)

@@ -4,32 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from math import inf
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import click
 import msgspec
 from click.core import ParameterSource
 
 from ....client.async_client import AsyncClient
-from ....client.errors import BeyondHighWatermark, Gap, OffsetTrimmed
 from ....client.internal import set_default_consistency
 from ....client.protocol.wire import json_shape
-from ....client.read_budget import ReadBudget
 from ....client.record import Record
 from ....client.tail.tail import OnGap
-from ....common.moments import END_MS
-from ....common.partitions import public_name
-from ....common.units import MiB
 from ...platforms.console import on_interrupt
+from ...reading.follow import FollowPlan
 from ...reading.pages import Found, StreamReplaced
-from ...reading.plan import ReadPlan, find_records, newest_ranges
+from ...reading.plan import ReadPlan, is_topic
 from ...reading.position import Position
-from ...reading.ranges import Range, look_up_ranges, partitions_of
-from ...reading.tail import range_from, tail_pages
 from ..shared.connect import (
     async_command,
     confirm_or_warn,
@@ -41,9 +35,8 @@ from ..shared.connect import (
     stream_argument,
     strict_option,
 )
-from ..shared.option_types import PositionType, warn_per_partition
+from ..shared.option_types import PositionType
 from ..shared.output import progress
-from .added_partitions import Follower, follow_partitions
 from .csv_output import CsvOptions, checked_csv_options, csv_options, printing_csv
 from .current_values import check_current_options, current_option, read_current
 from .filters import (
@@ -54,7 +47,7 @@ from .filters import (
     terms_argument,
     warn_of_scanned,
 )
-from .gaps import pages_skipping_gaps, skip_gaps_option
+from .gaps import page_reader, skip_gaps_option
 from .global_order import read_global_order, tail_global_order
 from .line_format import as_lines
 from .surrounding import ContextCounts, ContextReader, context_counts, surrounding_options
@@ -63,29 +56,28 @@ Format = Literal["value", "json", "line"]
 
 TAIL_PAGES_MAX = 32
 """Pages that a filtered `tail` without `--from` searches for earlier records before it follows."""
-TAIL_BYTES_MAX = 32 * MiB
-"""Memory of the decoded records of all partitions in `tail`; see `ReadBudget`."""
+
+RecordFormatter: TypeAlias = Callable[[Iterable[Record]], bytes]
+"""A function that formats records as output lines."""
 
 
-class RecordFormatter(Protocol):
-    def __call__(self, records: Iterable[Record], stream: str | None = None) -> bytes:
-        """Format records as output lines. `stream` names their partition if there are several."""
-
-
-def _as_values(records: Iterable[Record], stream: str | None = None) -> bytes:
+def _as_values(records: Iterable[Record]) -> bytes:
     return b"".join([(record.value or b"") + b"\n" for record in records])
 
 
-def _as_json(records: Iterable[Record], stream: str | None = None) -> bytes:
-    told = {} if stream is None else {"stream": stream}
+def _as_json(records: Iterable[Record], *, shows_indexes: bool = True) -> bytes:
     encode, add_spaces = msgspec.json.encode, msgspec.json.format  # the bytes of `json.dumps`
-    lines = [add_spaces(encode(told | json_shape(record)), indent=0) for record in records]
+    lines = []
+    for shape in map(json_shape, records):
+        if not shows_indexes:
+            shape.pop("index", None)
+        lines.append(add_spaces(encode(shape), indent=0))
     return b"\n".join([*lines, b""])
 
 
 async def has_several_partitions(client: AsyncClient, stream: str) -> bool:
     """Return whether `stream` is a pattern or a whole topic."""
-    return is_pattern(stream) or len(await partitions_of(client, stream)) > 1
+    return is_pattern(stream) or await is_topic(client, stream)
 
 
 FORMATS: dict[Format, RecordFormatter] = {
@@ -93,6 +85,16 @@ FORMATS: dict[Format, RecordFormatter] = {
     "json": _as_json,
     "line": as_lines,
 }
+
+
+def _formatter(form: Format, stream: str, *, shows_indexes: bool = False) -> RecordFormatter:
+    """Return the formatter for `stream`. Only in JSON does a topic name its partitions."""
+    if form == "json":
+        return partial(_as_json, shows_indexes=shows_indexes or is_pattern(stream))
+    if form == "line":
+        return partial(as_lines, shows_streams=is_pattern(stream))
+    return FORMATS[form]
+
 
 format_option = click.option(
     "form",
@@ -184,9 +186,11 @@ async def read(
 
     Terms such as level=ERROR,FATAL service!=mail 'ms>2000' filter by fields, as in `cute search`.
 
-    With --reverse, from newest to oldest. Records of several partitions are merged by timestamp;
-    offsets apply to each partition. A time in --from or --to selects records by timestamp,
+    With --reverse, from newest to oldest. A time in --from or --to selects records by timestamp,
     regardless of the order in which they were appended.
+
+    A topic is read in commit order. There, 0 is its beginning and -10 its last ten records; a
+    positive offset needs a partition, such as orders@0.
 
     A pattern such as 'orders-*' or orders,stock reads several streams in commit order. Numbers in
     --from and --to are then Raft indexes.
@@ -201,12 +205,13 @@ async def read(
     filters = build_filters(groups, level, contains, excludes, ignore_case=ignore_case, key=key)
     csv = checked_csv_options(as_csv, fields, is_raw=is_raw, has_format=as_json or form != "value")
     form = _choose_format(stream, form, as_json=as_json, append_time=append_time)
-    output = Output(form, count_max, context_counts(**surrounding), is_reverse, csv)
+    output = Output(form, count_max, context_counts(**surrounding), is_reverse, csv, is_current)
     if is_current:
         check_current_options(
             start, stop, has_context=output.around is not None, append_time=append_time
         )
     async with connected_client(server, history) as client, _failing_if_replaced():
+        is_whole = not is_pattern(stream) and await is_topic(client, stream, start, stop)
         warn_of_scanned(groups)
         if is_current or is_pattern(stream):
             read_commits = (
@@ -214,7 +219,7 @@ async def read(
                 if is_current
                 else partial(read_global_order, count_max=count_max)
             )
-            some = read_commits(
+            found = read_commits(
                 client,
                 stream,
                 start,
@@ -224,32 +229,22 @@ async def read(
                 on_gap="skip" if skip_gaps else "raise",
                 **filters,
             )
-            if not await output.print(client, stream, some):
-                await explain_no_match(client, stream, groups, filters)
-            return
-        names = await partitions_of(client, stream)
-        warn_per_partition(len(names), start, stop)
-        plan = ReadPlan(
-            start=start,
-            stop=stop or Position(),
-            filters=filters,
-            count_max=count_max,
-            last=last,
-            is_reverse=is_reverse,
-            on_note=print_read_note,
-        )
-        ranges = await plan.ranges(client, names)
-        read = plan.page_reader(client, append_time=append_time, has_history=history is not None)
-        read = partial(pages_skipping_gaps, read) if skip_gaps else read
-        found = await plan.records(read, ranges)
-        try:
-            has_printed = await output.print(client, stream, found)
-        except Gap as gap:
-            if len(names) > 1 and "trimmed_until" in gap.facts:
-                # This raises the error of the partition that is trimmed up to the latest time.
-                await client.read(stream, timestamp=start.timestamp, limit=1)
-            raise
-        if not has_printed:
+        else:
+            plan = ReadPlan(
+                read=page_reader(client, is_topic=is_whole, skips_gaps=skip_gaps),
+                is_topic=is_whole,
+                filters=filters,
+                on_note=print_read_note,
+                start=start,
+                stop=stop or Position(),
+                count_max=count_max,
+                last=last,
+                is_reverse=is_reverse,
+                append_time=append_time,
+                has_history=history is not None,
+            )
+            found = await plan.records(client, stream)
+        if not await output.print(client, stream, found):
             await explain_no_match(client, stream, groups, filters)
 
 
@@ -274,11 +269,14 @@ class Output(NamedTuple):
     is_reverse: bool
     csv: CsvOptions | None = None
     """If given, it replaces `form`."""
+    shows_indexes: bool = False
+    """True if JSON has the Raft indexes of a topic's records, as it has those of a pattern's."""
 
     async def print(self, client: AsyncClient, stream: str, found: Found) -> int:
         """Print the records, with those around them if wanted; return the number of matches."""
         if self.csv is None:
-            return await self._print(FORMATS[self.form], client, stream, found)
+            render = _formatter(self.form, stream, shows_indexes=self.shows_indexes)
+            return await self._print(render, client, stream, found)
         has_streams = await has_several_partitions(client, stream)
         async with printing_csv(self.csv, has_streams=has_streams) as add_rows:
             return await self._print(add_rows, client, stream, found)
@@ -291,11 +289,11 @@ class Output(NamedTuple):
         surroundings, count = ContextReader(client, stream, self.around), 0
         groups = surroundings.groups(found, self.count_max, is_reverse=self.is_reverse)
         async with aclosing(groups):
-            async for label, records, is_apart in groups:
+            async for records, is_apart in groups:
                 count += 1
                 if is_apart and self.form != "json" and self.csv is None:  # those have only records
                     sys.stdout.buffer.write(b"--\n")
-                sys.stdout.buffer.write(render(records, label))
+                sys.stdout.buffer.write(render(records))
                 sys.stdout.buffer.flush()
         return count
 
@@ -307,12 +305,11 @@ async def print_all(
     count, is_read = 0, sys.stdout.isatty()
     with progress(title, is_wanted=not is_read) as count_more:
         async with aclosing(found):
-            while left != 0 and (part := await anext(found, None)):
-                label, records = part
+            while left != 0 and (records := await anext(found, None)) is not None:
                 records = records if left is None else records[:left]
                 left = None if left is None else left - len(records)
                 count += len(records)
-                text = render(records, label)
+                text = render(records)
                 sys.stdout.buffer.write(text)
                 if is_read or not records:  # a long search may follow what was found so far
                     sys.stdout.buffer.flush()
@@ -371,46 +368,22 @@ async def tail(
 ) -> None:
     """Print the records of STREAM as they arrive, until interrupted.
 
-    It follows all partitions, including those that are added meanwhile.
+    A topic's records come in commit order, also from partitions that are added meanwhile. There, 0
+    is its beginning and -10 its last ten records; a positive offset needs a partition.
 
     Terms such as level=ERROR service!=mail 'ms>2000' filter by fields, as in `cute search`.
 
     A pattern such as 'orders-*' follows several streams in commit order, including streams created
     later. A number in --from is then a Raft index.
     """
-    render = FORMATS[_choose_format(stream, form, as_json=as_json, append_time=append_time)]
+    form = _choose_format(stream, form, as_json=as_json, append_time=append_time)
+    render = _formatter(form, stream)
     groups = parse_terms(terms, is_text=is_text)
     filters = build_filters(groups, level, contains, excludes, ignore_case=ignore_case, key=key)
     on_gap: OnGap = "skip" if skip_gaps else "raise"
-    since = None if last is not None else start.timestamp
     is_once = last is not None and not follows
     source = click.get_current_context().get_parameter_source("start")
     pages_max = TAIL_PAGES_MAX if source is ParameterSource.DEFAULT else inf
-
-    budget = ReadBudget(TAIL_BYTES_MAX)
-    has_grown = False
-
-    async def follow(
-        client: AsyncClient, label: str | None, part: Range, since: int | None
-    ) -> None:
-        part = part._replace(stream=public_name(part.stream))  # it may get more partitions
-        decoder = None if label is None else budget.add_partition()
-        pages = tail_pages(
-            client, part, since, filters, on_gap, append_time=append_time, decoder=decoder
-        )
-        with _naming_partition(label):
-            async with aclosing(pages):
-                async for page in pages:
-                    sys.stdout.buffer.write(
-                        render(page.records, part.stream if has_grown else label)
-                    )
-                    sys.stdout.buffer.flush()
-                    page.records.clear()  # the generators refer to it until they have the next
-
-    def follow_added(client: AsyncClient, name: str) -> Follower:
-        nonlocal has_grown
-        has_grown = True
-        return follow(client, name, Range(name, 0, None), None)
 
     task = asyncio.current_task()
     assert task is not None
@@ -427,55 +400,28 @@ async def tail(
                 found = tail_global_order(client, stream, start, last, filters, on_gap)
                 await _print_arrivals(render, found, is_once=is_once)
                 return
-            names = await partitions_of(client, stream)
-            first = start if last is None else Position(timestamp=END_MS)
-            warn_per_partition(len(names), first)
-            ranges = await look_up_ranges(
-                names,
-                lambda name: range_from(client, name, first, filters, print_read_note, pages_max),
-            )
-            if last is not None:
-                whole = {label: Range(name, None, None) for name, label in names}
-                read = partial(client.read_pages, append_time=append_time, **filters)
-                newest = await newest_ranges(read, whole, None, last, print_read_note)
-                if is_once:
-                    records = find_records(read, newest, None, None, print_read_note)
-                    if not await print_all(render, records):
-                        await explain_no_match(client, stream, groups, filters)
-                    return
-                ranges |= newest
-            try:
-                await follow_partitions(
-                    client,
-                    stream,
-                    [follow(client, *each, since) for each in ranges.items()],
-                    partial(follow_added, client),
+            is_whole = await is_topic(client, stream, start if last is None else None)
+            read = page_reader(client, is_topic=is_whole, skips_gaps=False)
+            if is_once:
+                plan = ReadPlan(
+                    read, is_whole, filters, print_read_note, last=last, append_time=append_time
                 )
-            except BeyondHighWatermark as refusal:
-                if len(names) == 1:
-                    raise
-                example = f"cute tail {names[1][0]} --from {start.offset}"
-                raise click.ClickException(
-                    f"{refusal}, and an offset belongs to one partition: {example}"
-                ) from refusal
+                if not await print_all(render, await plan.records(client, stream)):
+                    await explain_no_match(client, stream, groups, filters)
+                return
+            following = FollowPlan(
+                read, is_whole, filters, print_read_note, on_gap, append_time, pages_max
+            )
+            await _print_arrivals(render, following.records(client, stream, start, last))
     except asyncio.CancelledError:
         return
 
 
-async def _print_arrivals(render: RecordFormatter, found: Found, *, is_once: bool) -> None:
-    async for _, records in found:
-        sys.stdout.buffer.write(render(records))
-        sys.stdout.buffer.flush()
-        if is_once:
-            break
-
-
-@contextmanager
-def _naming_partition(partition: str | None) -> Iterator[None]:
-    """Add a topic's partition to the error for a gap, whose offsets mean nothing without it."""
-    try:
-        yield
-    except OffsetTrimmed as error:
-        if partition is None:
-            raise
-        raise OffsetTrimmed(f"partition {partition}: {error.detail}", facts=error.facts) from error
+async def _print_arrivals(render: RecordFormatter, found: Found, *, is_once: bool = False) -> None:
+    async with aclosing(found):
+        async for records in found:
+            sys.stdout.buffer.write(render(records))
+            sys.stdout.buffer.flush()
+            records.clear()  # the generators refer to them until they have the next ones
+            if is_once:
+                break

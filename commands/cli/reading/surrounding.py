@@ -1,23 +1,29 @@
-"""`-A`, `-B` and `-C`: the records around each match, from the match's own partition."""
+"""`-A`, `-B` and `-C`: the records around each match, from the match's own stream or topic."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
+from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import click
 
 from ....client.async_client import AsyncClient
 from ....client.record import Record
-from ....common.partitions import public_name, topic_of
+from ....common.partitions import EVERY_PARTITION, is_partition, public_name, topic_of
 from ....common.where import FieldTerm, TermLiteral, parse_where, source_named
+from ...reading.pages import Found
 from .neighbors import NeighborReader, Source, offset_of
+from .topic_neighbors import TopicNeighborReader
 
 RECORDS_MAX: Final = 5000
 _REMEMBERED_MAX: Final = 100_000
+
+_Stretch: TypeAlias = Mapping[str | None, range]
+"""Consecutive records, as their offsets by `Record.stream`."""
 
 _COUNT = click.IntRange(0, RECORDS_MAX)
 _OPTIONS = (
@@ -62,7 +68,6 @@ def context_counts(
 class MatchGroup(NamedTuple):
     """A match with its surrounding records, less those that an earlier group had."""
 
-    label: str | None
     records: list[Record]
     is_apart: bool
     """True if the records do not continue the previous group."""
@@ -75,15 +80,22 @@ class ContextReader:
         self._client, self._stream, self._around = client, stream, around
         # One more on each side shows whether a group touches the previous one.
         self._neighbors = NeighborReader(client, around.before + 1, around.after + 1)
+        self._in_topic = TopicNeighborReader(client, around.before + 1, around.after + 1)
+        self._partitions = [
+            each.strip()
+            for each in stream.split(",")
+            if is_partition(each) and not each.strip().endswith(EVERY_PARTITION)
+        ]
+        """The names and patterns in `stream` that give a partition's number."""
         self._sources: dict[str, str] = {}
         """The source of the field `same`, by partition."""
-        self._shown: dict[Source, range] = {}
-        """The offsets of the latest group, by partition and value of the field `same`."""
+        self._shown: dict[Source, _Stretch] = {}
+        """The records of the latest group, by stream and value of the field `same`."""
         self._latest: Source | None = None
 
     async def groups(
         self,
-        found: AsyncGenerator[tuple[str | None, list[Record]]],
+        found: Found,
         count_max: int | None,
         *,
         is_reverse: bool,
@@ -91,31 +103,37 @@ class ContextReader:
         """Yield one group for each match, of `count_max` matches at most."""
         count = 0
         async with aclosing(found):
-            while count != count_max and (part := await anext(found, None)):
-                for match in part[1][: None if count_max is None else count_max - count]:
+            while count != count_max and (matches := await anext(found, None)) is not None:
+                for match in matches[: None if count_max is None else count_max - count]:
                     count += 1
-                    group = await self._build_group(part[0], match)
+                    group = await self._build_group(match)
                     yield group._replace(records=group.records[::-1]) if is_reverse else group
 
-    async def _build_group(self, label: str | None, match: Record) -> MatchGroup:
-        stream = label or match.stream or self._stream
-        key = Source(stream, await self._same_field_filter(stream, match))
-        older, newer = await self._neighbors.read(key, match)
+    async def _build_group(self, match: Record) -> MatchGroup:
+        partition = match.stream or self._stream
+        is_topic = self._is_in_topic(match)
+        where = await self._same_field_filter(partition, match)
+        key = Source(topic_of(partition) if is_topic else partition, where)
+        older, newer = await (self._in_topic if is_topic else self._neighbors).read(key, match)
         before, after, _ = self._around
         records = [*older[max(0, len(older) - before) :], match, *newer[:after]]
-        shown = self._shown.pop(key, range(0))
-        touches = any(each.offset in shown for each in (*older, match, *newer))
-        first, end = offset_of(records[0]), offset_of(records[-1]) + 1
-        if touches:
-            first, end = min(first, shown.start), max(end, shown.stop)
-        self._shown[key] = range(first, end)
+        shown = self._shown.pop(key, {})
+        touches = any(_is_in(shown, each) for each in (*older, match, *newer))
+        self._shown[key] = _extended(shown if touches else {}, records)
         if len(self._shown) > _REMEMBERED_MAX:
             del self._shown[next(iter(self._shown))]
-        if not (records := [each for each in records if each.offset not in shown]):
-            return MatchGroup(label, [], False)
+        if not (records := [each for each in records if not _is_in(shown, each)]):
+            return MatchGroup([], False)
         is_apart = self._latest is not None and not (touches and key == self._latest)
         self._latest = key
-        return MatchGroup(label, records, is_apart)
+        return MatchGroup(records, is_apart)
+
+    def _is_in_topic(self, match: Record) -> bool:
+        """Return whether the match was found by its topic's name, rather than its partition's."""
+        name = match.stream
+        if name is None or match.index is None or not is_partition(name):
+            return False
+        return not any(fnmatchcase(name, each) for each in self._partitions)
 
     async def _same_field_filter(self, stream: str, match: Record) -> str | None:
         """Return the filter for the match's value of the field `same`; None if it has none."""
@@ -150,6 +168,20 @@ class ContextReader:
                 why = f"has a field {name} that is too long for a filter, or not UTF-8"
             else:
                 return where
-        if Source(stream, None) not in self._shown:
+        if self._shown.keys().isdisjoint([Source(stream, None), Source(topic_of(stream), None)]):
             click.echo(f"cute: offset {match.offset} {why}, so --same is ignored there", err=True)
         return None
+
+
+def _is_in(stretch: _Stretch, record: Record) -> bool:
+    return record.offset in stretch.get(record.stream, ())
+
+
+def _extended(stretch: _Stretch, records: list[Record]) -> _Stretch:
+    """Return the stretch from the first to the last of its own records and of `records`."""
+    whole = dict(stretch)
+    for record in records:
+        offset = offset_of(record)
+        known = whole.get(record.stream, range(offset, offset))
+        whole[record.stream] = range(min(known.start, offset), max(known.stop, offset + 1))
+    return whole

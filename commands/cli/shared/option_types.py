@@ -61,15 +61,6 @@ class PositionType(ParamType[Position]):
         return Position(timestamp=timestamp)
 
 
-def warn_per_partition(partitions: int, start: Position, stop: Position | None = None) -> None:
-    """Note on stderr that a negative offset applies to each partition, if there are several."""
-    for position in (start, stop):
-        if partitions > 1 and position is not None and (offset := position.offset or 0) < 0:
-            told = f"{offset} counts from the end of each of {partitions} partitions"
-            instead = f"; -n {-offset} gives the newest overall" if position is start else ""
-            click.echo(told + instead, err=True)
-
-
 def has_zone(text: str) -> bool:
     """Return whether `text` is a non-numeric time that does not depend on the local time zone."""
     try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import aclosing
-from functools import partial
 
 import click
 import msgspec
@@ -14,11 +13,11 @@ from cute_logger.client.record import Record
 from cute_logger.client.tail.tail import OnGap
 from cute_logger.common.partitions import stored_name
 
-from ...reading.pages import Found, ReadPages
+from ...reading.pages import Found
 from ...reading.position import Position
 from ..reading.csv_output import checked_csv_options, csv_options, printing_csv
 from ..reading.current_values import current_option, read_current
-from ..reading.gaps import pages_skipping_gaps, skip_gaps_option
+from ..reading.gaps import page_reader, skip_gaps_option
 from ..reading.global_order import read_global_order
 from ..reading.read import FORMATS, has_several_partitions, print_all
 from ..shared.connect import (
@@ -92,15 +91,13 @@ async def export(
 
 
 async def _read_partition(client: AsyncClient, stream: str, *, skip_gaps: bool) -> Found:
-    read: ReadPages = (
-        partial(pages_skipping_gaps, client.read_pages) if skip_gaps else client.read_pages
-    )
+    read = page_reader(client, is_topic=False, skips_gaps=skip_gaps)
     async with aclosing(read(stream)) as pages:
         async for page in pages:
-            yield None, page.records
+            yield page.records
 
 
-def _as_exported(records: Iterable[Record], stream: str | None = None) -> bytes:
+def _as_exported(records: Iterable[Record]) -> bytes:
     """Format records of the global order with the stored names, as in every earlier export."""
     return FORMATS["json"](map(_with_stored_name, records))
 

@@ -104,7 +104,7 @@ async def test_windows_of_large_records_stay_within_their_memory(log, monkeypatc
         where = f'not_set!="{match.offset // 4}"'
         older, newer = await reader.read(Source("large", where), match)
         assert len(older + newer) == (1 if match.offset in (0, 199) else 2)
-        assert sum(len(window.records) for window in reader._windows.values()) <= 20
+        assert sum(len(window.records) for window in reader._windows._windows.values()) <= 20
 
 
 async def test_gap_ahead_of_the_matches_is_no_error(log, records, monkeypatch, capsys) -> None:
