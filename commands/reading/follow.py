@@ -1,4 +1,4 @@
-"""The steps of a read that follows a stream or topic: where it begins, and its records from there."""
+"""The steps of a read that follows a stream or topic: its start, and its records from there."""
 
 from __future__ import annotations
 
