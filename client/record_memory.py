@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate
 from operator import attrgetter
 from typing import Any
 
@@ -27,23 +25,6 @@ def headers_memory(records: Sequence[Record]) -> int:
 
 def memory_of(records: Sequence[Record]) -> int:
     return sum(map(_record_memory, records))
-
-
-def prefix_within(records: Sequence[Record], memory_max: int) -> int:
-    """Return how many of the first records fit into `memory_max`."""
-    return bisect_right([*accumulate(map(_record_memory, records))], memory_max)
-
-
-def split_by_memory(records: list[Record], memory_max: int) -> list[tuple[list[Record], int]]:
-    """Return pieces of `records` with their memory. Only a single record exceeds `memory_max`."""
-    totals = [0, *accumulate(map(_record_memory, records))]
-    pieces = []
-    start = 0
-    while start < len(records):
-        end = max(start + 1, bisect_right(totals, totals[start] + memory_max) - 1)
-        pieces.append((records[start:end], totals[end] - totals[start]))
-        start = end
-    return pieces
 
 
 @contextmanager

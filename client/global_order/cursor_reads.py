@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 import msgspec
 
@@ -10,11 +11,12 @@ from ...common.partitions import is_bare, public_name
 from ..api.read_options import ReadOptions
 from ..api.reads import ReadCalls
 from ..api.streams import StreamCalls
-from ..errors import Gap, OffsetTrimmed
+from ..errors import Gap, InvalidRequest, OffsetTrimmed
 from ..host.loggers import get_logger
 from ..models.cursors import Cursor, parse_cursor
 from ..models.log import LogPage, stream_number
 from ..models.streams import Page
+from ..older_nodes.tombstones import without_tombstones
 from ..tail.tail import OnGap
 from .calls import LogCalls
 from .options import LogOptions
@@ -35,14 +37,27 @@ def checked_cursor(stream: str, text: str) -> Cursor:
     return cursor
 
 
+def beginning_of(start: object) -> int | None:
+    """Return the `began` of a reader's cursors; None if that is the index of its first page."""
+    if isinstance(start, Cursor):
+        return start.began
+    return 0 if isinstance(start, int) and start > 0 else None
+
+
 class TombstoneCheck:
     """The check that a reader of one partition has missed no tombstone that compaction removed."""
 
     def __init__(
-        self, tombstones_from: Callable[[Page], Awaitable[int | None]], on_gap: OnGap
+        self,
+        tombstones_from: Callable[[Page], Awaitable[int | None]],
+        is_concerned: Callable[[], Awaitable[bool]],
+        on_gap: OnGap,
     ) -> None:
-        """`tombstones_from` returns that fact of the stream, as of a page or later."""
+        """`tombstones_from` returns that fact of the stream, as of a page or later. `is_concerned`
+        returns whether the reader may have seen a value that a removed tombstone deleted.
+        """
         self._tombstones_from = tombstones_from
+        self._is_concerned = is_concerned
         self._on_gap = on_gap
         self._is_compacted: bool | None = None
         self._checked_below = 0
@@ -56,14 +71,16 @@ class TombstoneCheck:
         self._is_compacted = end is not None
         if end is None or end <= max(start, self._checked_below):
             return
-        detail = (
-            f"compaction has removed tombstones of {page.stream} before offset {end}, and the"
-            f" reader is at {start}: it may still hold deleted keys"
-        )
-        if self._on_gap == "raise":
-            facts = {"stream": page.stream, "why": "compacted"}
-            raise Gap(start, end, facts=facts, detail=detail)
-        _log.warning("skipping removed tombstones: %s", detail)
+        if await self._is_concerned():
+            detail = (
+                f"compaction has removed tombstones of {page.stream} before offset {end}, and the"
+                f" reader is at {start}: it may still hold deleted keys"
+            )
+            if self._on_gap == "raise":
+                raise Gap(
+                    start, end, facts={"stream": page.stream, "why": "compacted"}, detail=detail
+                )
+            _log.warning("skipping removed tombstones: %s", detail)
         self._checked_below = end
 
 
@@ -96,13 +113,26 @@ class CursorCalls(LogCalls, StreamCalls, ReadCalls):
         """Return a page without the records of history."""
         return await NodePages(self._caller, self._timeout).log_page(options, timeout)
 
-    def _tombstone_check(self, stream: str, on_gap: OnGap, timeout: float | None) -> TombstoneCheck:
+    def _tombstone_check(
+        self, stream: str, start: Cursor, on_gap: OnGap, timeout: float | None
+    ) -> TombstoneCheck:
+        name = public_name(stream)
+
         async def tombstones_from(page: Page) -> int | None:
-            name = public_name(stream)
             info = await self.stream(name, consistency="local", after=page.index, timeout=timeout)
             return info.tombstones_from if info.id == page.stream_id else None
 
-        return TombstoneCheck(tombstones_from, on_gap)
+        async def is_concerned() -> bool:
+            probe = LogOptions(name, 1, limit=1, max_bytes=1, began=start.began)
+            try:
+                page = await self._node_page(replace(probe, needs_tombstones=True), timeout)
+            except InvalidRequest as refusal:
+                if without_tombstones(replace(probe, needs_tombstones="if_known"), refusal):
+                    return True  # older nodes cannot tell
+                raise
+            return any(gap.why == "compacted" for gap in page.gaps)
+
+        return TombstoneCheck(tombstones_from, is_concerned, on_gap)
 
     async def _has_lost(self, topic: str, cursor: Cursor, timeout: float | None) -> bool:
         """Return whether the first partition has lost a record or tombstone at the cursor's offset
@@ -112,7 +142,7 @@ class CursorCalls(LogCalls, StreamCalls, ReadCalls):
         empty = ReadOptions(cursor.offset, limit=1, until=0, stream_id=cursor.stream_id)
         try:
             page = await self._page(first, empty, timeout, is_exact=True)
-            await self._tombstone_check(first, "raise", timeout)(cursor.offset, page)
+            await self._tombstone_check(first, cursor, "raise", timeout)(cursor.offset, page)
         except OffsetTrimmed:
             return True
         return False

@@ -11,6 +11,8 @@ from functools import partial
 from itertools import count
 from typing import Any, get_args
 
+from msgspec import structs
+
 from ...common.moments import moment_ms, parse_position
 from ..aio.iterators import ResumablePages, each_record
 from ..api.read_options import PAGE_RECORDS, ReadOptions, to_epoch_ms
@@ -18,7 +20,7 @@ from ..api.reads import PAGE_BYTES, ResumePages
 from ..api.record_filter import RecordFilter, record_filter
 from ..errors import PartitionRequired, Refused
 from ..models.cursors import Cursor, looks_like_cursor
-from ..models.streams import Page
+from ..models.streams import Page, with_beginning
 from ..parameters.arguments import (
     checked_choice,
     checked_min_index,
@@ -27,14 +29,14 @@ from ..parameters.arguments import (
 )
 from ..parameters.signatures import same_parameters_as
 from ..partitions import partition_required, refuse_offsets
-from ..read_budget import PageDecoder
 from ..record import Record
 from ..tail.pushed_pages import PushedPages, ReadPosition
 from ..tail.tail import OnGap, Tail
 from ..transport.calls.retry import Backoff, is_retryable
 from .calls import PAGE_RECORDS as LOG_PAGE_RECORDS
-from .cursor_reads import checked_cursor
+from .cursor_reads import beginning_of, checked_cursor
 from .pages import LogPages
+from .places import Place
 from .topic_range import Bound, TopicRange
 from .topic_reads import TopicReadCalls, partition_offsets
 
@@ -101,6 +103,7 @@ class TailCalls(TopicReadCalls):
         needs_tombstones = isinstance(start, Cursor)
         read: ResumePages | None = None
         tail: Tail | None = None
+        began = beginning_of(start)
 
         def as_topic(position: Bound) -> ResumePages:
             asked = options if position is None else replace(options, timestamp=None)
@@ -109,11 +112,12 @@ class TailCalls(TopicReadCalls):
             )
 
         async def begin() -> ResumePages:
-            nonlocal start, tail
+            nonlocal start, began, tail
             if isinstance(start, Cursor):
                 start = await self._in_this_cluster(stream, start)
-                if start.kind == "topic":
-                    return as_topic(start)
+                began = start.began
+            if isinstance(start, Place) or (isinstance(start, Cursor) and start.kind == "topic"):
+                return as_topic(start)
             tail = await self._plain_tail(stream, start, options, on_gap)
             return partial(tail.pages, progress=progress)
 
@@ -126,16 +130,19 @@ class TailCalls(TopicReadCalls):
                     "this tail began at an offset or id when it had one. Use a cursor, or name one"
                 )
                 raise partition_required(stream, len(refusal.partitions), reason) from None
-            return as_topic(reached or start)
+            return as_topic(
+                start if reached is None else structs.replace(reached, began=began or 0)
+            )
 
         async def resume() -> AsyncGenerator[Page]:
-            nonlocal read
+            nonlocal read, began
             while True:
                 try:
                     read = read or await begin()
                     async with aclosing(read()) as pages:
                         async for page in pages:
-                            yield page
+                            began = page.index if began is None else began
+                            yield with_beginning(page, began)
                             del page  # a wait follows
                     return
                 except PartitionRequired as refusal:
@@ -144,7 +151,7 @@ class TailCalls(TopicReadCalls):
         return resume
 
     async def _plain_tail(
-        self, stream: str, start: Bound, options: ReadOptions, on_gap: OnGap
+        self, stream: str, start: int | Cursor | None, options: ReadOptions, on_gap: OnGap
     ) -> Tail:
         since = to_epoch_ms("timestamp", options.timestamp)
         stream_id, min_index = options.stream_id, options.min_index
@@ -167,7 +174,7 @@ class TailCalls(TopicReadCalls):
             min_index=min_index,
         )
         if isinstance(start, Cursor):
-            tail.check_page = self._tombstone_check(stream, on_gap, None)
+            tail.check_page = self._tombstone_check(stream, start, on_gap, None)
         return tail
 
     def _topic_tail(
@@ -187,7 +194,8 @@ class TailCalls(TopicReadCalls):
         if start is None:
             source = partial(self._followed_pages, on_gap=on_gap)
         pages = self._new_topic_pages(topic, source, None)
-        wanted = TopicRange(pages, options, partial(self._has_lost, topic, timeout=None))
+        has_lost = partial(self._has_lost, topic, timeout=None)
+        wanted = TopicRange(pages, options, has_lost, needs_tombstones=needs_tombstones)
         reader: LogPages | None = None
 
         async def resume() -> AsyncGenerator[Page]:
@@ -218,9 +226,7 @@ class TailCalls(TopicReadCalls):
         min_index: int = 0,
         page_records: int = PAGE_RECORDS,
         marks_history: bool = False,
-        decoder: PageDecoder | None = None,
     ) -> Tail:
-        """Return a tail; `decoder` makes it a partition of a reader that has a `ReadBudget`."""
         wait_ms = POLL_MS if waits else 0
         options = ReadOptions(
             limit=page_records,
@@ -232,13 +238,12 @@ class TailCalls(TopicReadCalls):
             append_time=append_time,
             min_index=min_index,
             marks_history=marks_history,
-            decoder=decoder,
         )
 
         async def poll(at: ReadPosition) -> Page:
             asked = replace(options, offset=at.offset, after=at.after, stream_id=at.stream_id)
             asked = replace(asked, consistency=at.consistency)
-            return await self._page(stream, asked.within_budget(), None, is_exact=False)
+            return await self._page(stream, asked, None, is_exact=False)
 
         async def check_start(page: Page) -> None:
             if start is None or since is not None:
@@ -257,8 +262,6 @@ class TailCalls(TopicReadCalls):
             stream_id,
             poll=poll,
             polls_only=polls_only,
-            decoder=decoder or PageDecoder(),
-            waits=waits,
             min_index=min_index,
         )
         return Tail(source, start, on_gap, check_start)
@@ -268,17 +271,18 @@ class TailCalls(TopicReadCalls):
         """Yield records from `start` on, indefinitely; continue at another node when one fails.
 
         `start` is an offset (negative: counted from the end), None for the oldest kept record, a
-        datetime or str for a time, as in `read_page`, or a page's `cursor`. `key`, `where`, `level`,
-        `contains`, `excludes` and `ignore_case` filter. `stream_id`, if given, is the id that the
-        stream must have from the first page on. `append_time` and `after` are as in `read_page`.
+        datetime or str for a time, as in `read_page`, or a page's `cursor`, as in `read_pages`.
+        `key`, `where`, `level`, `contains`, `excludes` and `ignore_case` filter. `stream_id`, if
+        given, is the id that the stream must have from the first page on. `append_time` and `after`
+        are as in `read_page`.
 
         A topic's records come from all partitions, also added ones, in the order of their commits,
         and have their `stream`; `start` is as in `read`. A running tail continues when its stream
-        gets a second partition. With a positive offset or a `stream_id`, it raises PartitionRequired
-        in both cases.
+        gets a second partition. With a positive offset or a `stream_id`, it raises
+        PartitionRequired in both cases.
 
-        Raises Gap if records were removed before they were read, unless `on_gap` is "skip"; a tail
-        that started at a cursor also if compaction has removed an unread tombstone. Raises
+        Raises Gap if records were removed before they were read, unless `on_gap` is "skip"; if the
+        tail started at a cursor, also for a tombstone that compaction has removed. Raises
         BeyondHighWatermark if `start` is beyond the stream's end;
         UnknownStream if the stream is deleted or is not `stream_id`, also if another stream has
         taken its name (`replaced_by`); SessionLost if the cluster was replaced or restored to an
@@ -288,7 +292,10 @@ class TailCalls(TopicReadCalls):
 
 
 def _parse_start(stream: str, start: object) -> tuple[Bound, int | None]:
-    """Return a tail's `start` as a position, or else as a time in ms. Raises TypeError, ValueError."""
+    """Return a tail's `start` as a position, or else as a time in ms.
+
+    Raises TypeError, ValueError.
+    """
     if isinstance(start, str) and looks_like_cursor(start):
         return checked_cursor(stream, start), None
     if isinstance(start, datetime) or (isinstance(start, str) and not start.isdigit()):

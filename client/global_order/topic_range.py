@@ -11,7 +11,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from itertools import takewhile
 from math import inf
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from ...common.partitions import is_partition, stored_name
 from ..api.read_options import ReadOptions, to_epoch_ms
@@ -22,6 +22,7 @@ from ..record import Record
 from ..record_memory import emptied_on_failure
 from .calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
 from .options import LogOptions, time_text
+from .places import Place
 from .topic_pages import TopicPages
 
 NO_OFFSET: Final = -1
@@ -29,8 +30,11 @@ NO_OFFSET: Final = -1
 _BEGINNING: Final = 1
 """A Raft index before all records. Nodes report gaps after it, which they do not after 0."""
 
-Bound: TypeAlias = int | Cursor | None
-"""An end of a range: 0 for the topic's beginning, a negative count from its end, or a cursor."""
+Bound: TypeAlias = int | Cursor | Place | None
+"""An end of a range: 0 for the topic's beginning, a negative count from its end, or a position.
+
+Only a start can be a `Cursor`.
+"""
 _Precedes: TypeAlias = Callable[[Record], bool]
 """A position, as a function that returns whether a record comes before it."""
 
@@ -45,14 +49,16 @@ class TopicRange:
         topic: TopicPages,
         asked: ReadOptions,
         has_lost: Callable[[Cursor], Awaitable[bool]],
+        *,
+        needs_tombstones: bool,
     ) -> None:
         """`asked` has no offsets. `has_lost` returns whether the first partition lacks something
-        from a cursor's offset on.
+        from a cursor's offset on. With `needs_tombstones`, a removed tombstone is a gap.
         """
         self._topic = topic
         self._asked = asked
         self._has_lost = has_lost
-        self.options = _log_options(topic.topic, asked)
+        self.options = replace(_log_options(topic.topic, asked), needs_tombstones=needs_tombstones)
         """The options of the first page."""
         self._before_start: _Precedes | None = None
         self._before_stop: _Precedes | None = None
@@ -64,13 +70,17 @@ class TopicRange:
         """Raft index of the entry in which a start in time is still to be found."""
         self._whole: LogPage | None = None
         """The whole range, if the search for its start has read it."""
+        self._began: int | None = 0
+        """Least `began` of the cursors; None until the first page of a read from the beginning."""
 
     # --- the ends
 
     async def seek(self, start: Bound, stop: Bound) -> None:
         """Find the ends of the range `[start, stop)`."""
         for bound in start, stop:
-            if isinstance(bound, Cursor):
+            if isinstance(bound, Place):
+                self._topic.topic_id = bound.topic_id
+            elif isinstance(bound, Cursor):
                 self._topic.topic_id = bound.stream_id
         if start is not None:
             self.options = replace(self.options, timestamp=None)
@@ -78,26 +88,35 @@ class TopicRange:
             await self._seek_start(start, ends_with_topic=stop is None)
         elif self._asked.timestamp is not None and self._is_filtered:
             await self._seek_time()
-        if isinstance(stop, Cursor):
+        if isinstance(stop, Place):
+            self._before_stop = _within_entry(stop.index, stop.offsets, inf)
             self.options = replace(self.options, until=stop.index)
         elif stop == 0:
             self.options = replace(self.options, until=0)
-        elif stop is not None:
+        elif isinstance(stop, int):
             index, self._before_stop, _ = await self._count_back(-stop)
             self.options = replace(self.options, until=index)
 
-    async def _seek_start(self, start: int | Cursor, *, ends_with_topic: bool) -> None:
-        if isinstance(start, Cursor) and start.kind == "topic":
-            position = {"after": start.index, "began": start.began, "within": start.within or None}
-            self.options = replace(self.options, cluster=start.cluster, **position)  # type: ignore[arg-type]
+    async def _seek_start(self, start: int | Cursor | Place, *, ends_with_topic: bool) -> None:
+        if isinstance(start, Place):
+            self._before_start = _within_entry(start.index, start.offsets, inf)
+            after = start.index - bool(start.offsets)
+            self.options = replace(self.options, after=after, began=start.began)
         elif isinstance(start, Cursor):
-            self._before_start, self._offset_cursor = _below_offset(start.offset), start
-            after = await self._last_entry_before(self._before_start, start)
+            after = start.index
+            if start.kind != "topic":
+                self._before_start, self._offset_cursor = _below_offset(start.offset), start
+                after = await self._last_entry_before(self._before_start, start)
             self.options = replace(
-                self.options, after=after, began=_BEGINNING, cluster=start.cluster
+                self.options,
+                after=max(after, _BEGINNING),
+                began=max(start.began, _BEGINNING),
+                within=start.within or None,
+                cluster=start.cluster,
             )
         elif start == 0:
             self.options = replace(self.options, after=_BEGINNING, began=_BEGINNING)
+            self._began = None
         else:
             await self._seek_last(-start, ends_with_topic=ends_with_topic)
 
@@ -175,7 +194,7 @@ class TopicRange:
                     return page.records
         return []
 
-    def _probe(self, **changes: object) -> LogOptions:
+    def _probe(self, **changes: Any) -> LogOptions:
         """Return the options of an unfiltered read of one entry, as fresh as the range's."""
         own = self.options
         probe = LogOptions(
@@ -187,7 +206,7 @@ class TopicRange:
             splits_entries=True,
             append_time=own.append_time,
         )
-        return replace(probe, **changes)  # type: ignore[arg-type]
+        return replace(probe, **changes)
 
     @property
     def _is_filtered(self) -> bool:
@@ -275,6 +294,8 @@ class TopicRange:
     def _page_of(self, page: LogPage) -> Page:
         topic_id = self._topic.topic_id
         assert topic_id is not None
+        self._began = page.index if self._began is None else self._began
+        began = max(page.began, self._began)
         kind: Kind = "topic" if self.options.order == "asc" else "descending"
         return Page(
             self._topic.topic,
@@ -286,7 +307,7 @@ class TopicRange:
             page._term,
             page.lag_ms,
             stream_id=topic_id,
-            _cursor=Cursor(kind, topic_id, page.next, page._term, 0, page.began, page.within or ""),
+            _cursor=Cursor(kind, topic_id, page.next, page._term, 0, began, page.within or ""),
         )
 
 

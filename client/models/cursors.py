@@ -38,7 +38,7 @@ class Cursor(msgspec.Struct, frozen=True, gc=False):
     term: int
     offset: int = 0
     began: int = 0
-    """As in `LogPage`, and so is `within`."""
+    """Raft index before which the reader had no records; 0 if unknown. See `LogPage.began`."""
     within: str = ""
 
     @property

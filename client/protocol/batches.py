@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import struct
 import sys
-from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -61,8 +60,6 @@ _encoder = msgspec.msgpack.Encoder()
 # whatever lengths it claims.
 _decoder = msgspec.msgpack.Decoder(list[_PackedRow])
 _sparse_decoder = msgspec.msgpack.Decoder(list[_SparseRow])
-_sparse_row_decoder = msgspec.msgpack.Decoder(_SparseRow)
-_raw_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 # --- sending
@@ -255,8 +252,8 @@ class ReceivedBatch:
 
     __slots__ = ("_base", "_codec", "_data", "_timestamp", "count", "next_offset", "size")
 
-    def __init__(self, batches: memoryview, position: int, *, is_checked: bool = False) -> None:
-        """Parse the header at `position`, and verify the batch unless it `is_checked` already."""
+    def __init__(self, batches: memoryview, position: int) -> None:
+        """Parse the header at `position`, and verify the batch."""
         try:
             header = _HEADER.unpack_from(batches, position)
         except struct.error as error:
@@ -268,8 +265,7 @@ class ReceivedBatch:
         self.next_offset: int = header[7] + header[6]
         self._timestamp: int = header[8]
         self._data = batches[position : position + self.size]
-        if not is_checked:
-            _check_batch(header, self._data)
+        _check_batch(header, self._data)
 
     def body(self) -> bytes | memoryview:
         """Return the decompressed body."""
@@ -277,34 +273,14 @@ class ReceivedBatch:
 
     def records(self, body: bytes | memoryview, cut: Cut) -> list[Record]:
         """Return the records of `body` whose offsets are in the range of `cut`."""
-        return self._select(body, 0, self.count, cut)
-
-    def split_rows(self, body: bytes | memoryview) -> list[msgspec.Raw]:
-        """Return the rows of `body` without decoding them."""
-        rows = _decode_with(_raw_decoder, body)
-        _check_count(self.count, len(rows))
-        return rows
-
-    def rows_before(self, rows: list[msgspec.Raw], offset: int) -> int:
-        """Return the number of those rows whose offsets are below `offset`."""
-        delta = offset - self._base
-        if self._base + self.count == self.next_offset:
-            return max(0, delta)
-        return bisect_left(rows, delta, key=lambda row: _decode_with(_sparse_row_decoder, row)[4])
-
-    def records_of_rows(self, rows: list[msgspec.Raw], first: int, cut: Cut) -> list[Record]:
-        """Like `records`, for consecutive rows, of which the first has the number `first`."""
-        return self._select(_encoder.encode(rows), first, len(rows), cut)
-
-    def _select(self, body: bytes | memoryview, first: int, count: int, cut: Cut) -> list[Record]:
         base, timestamp = self._base, self._timestamp
         if base + self.count == self.next_offset:
             rows = _decode_with(_decoder, body)
-            offsets: Sequence[int] = range(base + first, base + first + count)
+            offsets: Sequence[int] = range(base, self.next_offset)
         else:
             sparse = _decode_with(_sparse_decoder, body)
             rows, offsets = [row[:4] for row in sparse], [base + row[4] for row in sparse]
-        _check_count(count, len(rows))
+        _check_count(self.count, len(rows))
         if offsets and (offsets[0] < cut.start or self.next_offset > cut.end):
             kept = [at for at, offset in enumerate(offsets) if cut.start <= offset < cut.end]
             offsets, rows = [offsets[at] for at in kept], [rows[at] for at in kept]
@@ -340,9 +316,7 @@ def _check_count(expected: int, count: int) -> None:
         raise MalformedResponse(f"expected {expected} records in the batch, got {count}")
 
 
-def _decode_with[T](
-    decoder: msgspec.msgpack.Decoder[T], data: bytes | memoryview | msgspec.Raw
-) -> T:
+def _decode_with[T](decoder: msgspec.msgpack.Decoder[T], data: bytes | memoryview) -> T:
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
