@@ -1,4 +1,4 @@
-"""The time in which a transaction can be retried, which nodes enforce and workers rely on."""
+"""The limits of transactions, which nodes enforce and clients rely on."""
 
 from __future__ import annotations
 
@@ -6,3 +6,7 @@ from typing import Final
 
 WINDOW_MS: Final = 24 * 3600 * 1000
 """Time for which the cluster keeps a transaction's idempotency key."""
+COMMITS_MAX: Final = 1_000
+"""Maximum number of commits in a transaction: one for each partition of the largest topic."""
+OLDER_COMMITS_MAX: Final = 100
+"""The same below feature level 11."""

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal, get_args
 
+from ...common.moments import END_MS
 from ...common.partitions import order_name
 from ..api.jobs import JobCalls
 from ..global_order.calls import POLL_MS, tail_options
-from ..global_order.options import Headers, Streams
+from ..global_order.cuts import offsets_at_time
+from ..global_order.options import Headers, LogOptions, Streams
 from ..global_order.pages import LogPages
 from ..global_order.tails import TailCalls
 from ..models.groups import Lease
@@ -21,9 +24,10 @@ from ..parameters.arguments import (
     checked_stream,
 )
 from ..tail.tail import OnGap, Tail
-from .consumer import Consumer, Start, starts_at_end
-from .log_consumer import LogConsumer
+from .consumer import Consumer, Progress
+from .log_consumer import LogConsumer, progress_at_time
 from .partition_consumer import PartitionConsumer
+from .starts import Start, start_time_ms
 from .topic_consumer import TopicConsumer
 
 
@@ -48,15 +52,17 @@ class ConsumerCalls(JobCalls, TailCalls):
         replaces the older one at once. A consumer without a name, or with another name, waits until
         the active one ends. The default name is `HOST:PID:RANDOM`. `on_gap` is as in `tail`.
 
-        `start` applies to a group without an offset: with "latest" it skips the existing records.
-        The start is committed before the first record, also on an empty stream.
+        `start` applies to a group without an offset. With "latest" it skips the existing records.
+        With a time (a datetime, ms since the epoch, or text such as "-7d") it gets the first record
+        at or after that time, and all later ones; entering the block raises Gap if a trim has
+        removed some. The start is committed before the first record, also on an empty stream.
         With `until_empty` the loop ends at the end of the stream, instead of waiting there.
         `after` is as in `read_page`.
 
         On a topic, the consumer takes the records of all partitions, also added ones, in the order
-        of their commits, and each has its `stream`. It continues from the group's offsets. Once
-        the group has an offset in the topic, its other partitions start at their beginning, even
-        with `start="latest"`. A name such as `orders@0` means that partition alone.
+        of their commits, and each has its `stream`. It commits the group's offsets atomically. Once
+        the group has an offset in the topic, its other partitions start at their beginning, despite
+        `start`. A name such as `orders@0` means that partition alone.
 
         Entering the block raises PartitionRequired if the group has an offset only in the first
         partition although others have records, or if another member holds only some partitions.
@@ -64,6 +70,7 @@ class ConsumerCalls(JobCalls, TailCalls):
         """
         name = checked_stream(stream)
         min_index = checked_min_index(after)
+        since = start_time_ms(start)
 
         def open_tail(lease: Lease, **options: Any) -> Tail:
             return self._new_tail(
@@ -76,20 +83,35 @@ class ConsumerCalls(JobCalls, TailCalls):
                 **options,
             )
 
-        async def end_offset(lease: Lease) -> int:
-            return await self.offset_at(lease.stream, "latest", consistency="local", after=after)
+        async def find_start(lease: Lease) -> Progress:
+            assert since is not None
+            seen = max(min_index, lease.index)
+            offset = await self.offset_at(lease.stream, since, consistency="local", after=seen)
+            if since != END_MS:  # a tail's first page reports the removed records of that time
+                at = replace(lease, offset=offset)
+                await open_tail(at, waits=False, since=since, page_records=1).confirm_start()
+            return Progress(offset)
 
         checked_choice("on_gap", on_gap, get_args(OnGap))
         topic = self._topic_for(name, group, partition, min_index)
-        find_end = end_offset if starts_at_end(start) else None
+        find = None if since is None else find_start
         if topic is None:
             group = checked_group(group)
             return PartitionConsumer(
-                self, open_tail, group, name, member, end=find_end, until_empty=until_empty
+                self, open_tail, group, name, member, start=find, until_empty=until_empty
             )._with_on_gap(on_gap)
+        cut = None if since is None else partial(self._topic_start, name, since, on_gap)
         return TopicConsumer(
-            self, topic, open_tail, member, end=find_end, until_empty=until_empty
+            self, topic, open_tail, member, start=find, cut=cut, until_empty=until_empty
         )._with_on_gap(on_gap)
+
+    async def _topic_start(self, topic: str, since: int, on_gap: OnGap) -> dict[str, int]:
+        """Return the offsets of a new group that starts at a time, or at the end."""
+        if since == END_MS:
+            return await offsets_at_time(self, topic, since)
+        return await offsets_at_time(
+            self, topic, since, partial(self._followed_pages, on_gap=on_gap)
+        )
 
     def consume_log(
         self,
@@ -111,6 +133,7 @@ class ConsumerCalls(JobCalls, TailCalls):
         the rest as in `read_log_pages`.
         """
         patterns = checked_patterns(streams)
+        since = start_time_ms(start)
         position = checked_position(order_name(patterns))
         options = tail_options(patterns, 0, key, headers, None)
         options = replace(options, min_index=checked_min_index(after), splits_entries=True)
@@ -121,6 +144,14 @@ class ConsumerCalls(JobCalls, TailCalls):
             first = replace(first, began=began, wait_ms=POLL_MS if waits else 0)
             return LogPages(self._followed_pages, first, on_gap)
 
+        async def find_start(lease: Lease) -> Progress:
+            assert since is not None
+            if since == END_MS:
+                return Progress(lease.index)
+            first = LogOptions(patterns, limit=1, max_bytes=1, timestamp=since, splits_entries=True)
+            first = replace(first, min_index=max(options.min_index, lease.index))
+            return await progress_at_time(self._followed_pages(first, on_gap), since)
+
         return LogConsumer(
             self,
             new_reader,
@@ -128,6 +159,6 @@ class ConsumerCalls(JobCalls, TailCalls):
             checked_group(group),
             position,
             member,
-            starts_at_end=starts_at_end(start),
+            start=None if since is None else find_start,
             until_empty=until_empty,
         )._with_on_gap(on_gap)

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from itertools import takewhile
 from typing import Any
 
 from ..api.groups import GroupCalls
@@ -23,7 +24,7 @@ from ..global_order.pages import LogPages
 from ..models.groups import Lease
 from ..models.log import LogPage, position_after
 from ..record import Record
-from .consumer import Consumer, Progress
+from .consumer import Consumer, FindStart, Progress
 
 SKIP_S = 2.0
 """Timeout for advancing past records that do not match the filter, when the consumer's `with` block
@@ -44,7 +45,7 @@ class LogConsumer(Consumer):
         position: str,
         member: str | None,
         *,
-        starts_at_end: bool,
+        start: FindStart | None,
         until_empty: bool,
     ) -> None:
         """Create a consumer whose group offset is stored under the name `position`.
@@ -63,12 +64,7 @@ class LogConsumer(Consumer):
                     yield page
                     del page  # a wait follows
 
-        async def end_index(lease: Lease) -> int:
-            return lease.index
-
-        super().__init__(
-            log, follow, group, position, member, end=end_index if starts_at_end else None
-        )
+        super().__init__(log, follow, group, position, member, start=start)
         self._reader = reader
         self._received: deque[LogPage] = deque()
         """The pages that the current record and the unread ones belong to, the newest first."""
@@ -95,20 +91,12 @@ class LogConsumer(Consumer):
         super()._receive(page)
 
     def _progress_after(self, record: Record) -> Progress:
-        assert record.index is not None
-        assert record.offset is not None
         rest = len(self._unread)
         for page in self._received:
             if rest < len(page.records):
                 break
             rest -= len(page.records)
-        if not rest and page.within is None:
-            return _progress_after_entry(page, page.next)
-        if rest and page.records[-rest].index != record.index:
-            return _progress_after_entry(page, record.index)
-        cursor = position_after(record, page._batches[-rest - 1])
-        within = ".".join([f"{each:019}" for each in cursor])
-        return Progress(record.index - 1, f"{page.began:019}/{within}")
+        return _progress_in(page, len(page.records) - rest)
 
     async def _skip_filtered_records(self) -> None:
         """Advance the progress to just before the next record that matches the filter.
@@ -126,6 +114,36 @@ class LogConsumer(Consumer):
                         self._done = skipped
                     if page.records:
                         return
+
+
+async def progress_at_time(pages: AsyncGenerator[LogPage], since: int) -> Progress:
+    """Return the progress before the first record at or after a time, where `pages` begin.
+
+    They begin with a whole entry, whose first records may be older.
+    """
+    async with aclosing(pages):
+        page = await anext(pages)
+        entry, progress = page.after + 1, _progress_after_entry(page, page.after)
+        while True:
+            older = takewhile(lambda r: r.index == entry and r.timestamp < since, page.records)
+            if count := len([*older]):
+                progress = _progress_in(page, count)
+            if count < len(page.records) or page.within is None:
+                return progress
+            page = await anext(pages)
+
+
+def _progress_in(page: LogPage, count: int) -> Progress:
+    """Return the progress after the page's first `count` records, at least one."""
+    record, is_last = page.records[count - 1], count == len(page.records)
+    assert record.index is not None
+    if is_last and page.within is None:
+        return _progress_after_entry(page, page.next)
+    if not is_last and page.records[count].index != record.index:
+        return _progress_after_entry(page, record.index)
+    cursor = position_after(record, page._batches[count - 1])
+    within = ".".join([f"{each:019}" for each in cursor])
+    return Progress(record.index - 1, f"{page.began:019}/{within}")
 
 
 def _progress_before(page: LogPage) -> Progress:

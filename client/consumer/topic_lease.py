@@ -14,6 +14,7 @@ import asyncio
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn
 
@@ -23,7 +24,7 @@ from ..api.groups import GroupCalls
 from ..api.topic import Topic
 from ..errors import CuteError, LeaseLost
 from ..host.uptime import earliest_expiry, uptime_s
-from ..models.groups import GroupPosition, Lease
+from ..models.groups import GroupPosition, Lease, TxCommit
 from .held_lease import POLL_S, TTL_MS, HeldLease, Standby, holder_in
 
 TTL_MS_PER_PARTITION = 120
@@ -159,6 +160,19 @@ class TopicLease(HeldLease):
                 self.rivals[partition] = holder
                 return
             await self._end_lease_of(holder, partition)
+
+    def begin_at(self, offsets: dict[str, int]) -> None:
+        """Give the leases the first offsets that the group has committed under them."""
+        for partition, offset in offsets.items():
+            self.leases[partition] = replace(self.leases[partition], offset=offset)
+
+    def commits_of(self, offsets: dict[str, int]) -> list[TxCommit]:
+        """Return the commits of offsets by partition, each under its lease."""
+        leases = self.leases
+        return [
+            TxCommit(self._group, name, offset, leases[name], leases[name].stream_id)
+            for name, offset in offsets.items()
+        ]
 
     async def wait_for_partition(self, partition: str, standby: Standby) -> None:
         """Wait as a standby until no other member holds `partition`. Raises as `acquire` does."""

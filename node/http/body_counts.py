@@ -19,7 +19,7 @@ from ..requests.writes.header_limits import check_header_counts
 from ..stream_settings import RECORDS_MAX
 
 PARTS_MAX: Final = 100
-"""Maximum length of each list in a transaction: `appends`, `commits` and `jobs`."""
+"""Maximum length of a transaction's `appends`, and of its `jobs`."""
 _ABSENT: Final = Raw()
 
 

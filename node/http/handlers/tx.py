@@ -14,6 +14,8 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from cute_logger.common.partitions import topic_of
+from cute_logger.common.transactions import COMMITS_MAX, OLDER_COMMITS_MAX
+from cute_logger.replication import levels
 from cute_logger.replication.model.types import (
     Append,
     DoneJobs,
@@ -74,7 +76,7 @@ class JobsPart(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class TxBody(NullAsAbsent, forbid_unknown_fields=True, kw_only=True):
-    commits: Annotated[list[CommitPart], Meta(max_length=PARTS_MAX)] | UnsetType | Null = UNSET
+    commits: Annotated[list[CommitPart], Meta(max_length=COMMITS_MAX)] | UnsetType | Null = UNSET
     """Offsets to commit."""
     jobs: Annotated[list[JobsPart], Meta(max_length=PARTS_MAX)] | UnsetType | Null = UNSET
     """Jobs to finish."""
@@ -115,7 +117,7 @@ def appended_streams(request: Request) -> list[str]:
 
 
 class _NamedParts(_Outline):
-    commits: Annotated[list[_PartOutline], Meta(max_length=PARTS_MAX)] | None = None
+    commits: Annotated[list[_PartOutline], Meta(max_length=COMMITS_MAX)] | None = None
     jobs: Annotated[list[_PartOutline], Meta(max_length=PARTS_MAX)] | None = None
 
 
@@ -149,6 +151,7 @@ async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx
         raise invalid("body", "a transaction requires at least one append, commit or job")
     _check_record_count(parts)
     _check_access(request.caller, parts, commits, jobs)
+    _check_commit_count(request, len(commits))
     appends = [await _build_append(request, part, at) for at, part in enumerate(parts)]
     transaction = Transaction(
         appends,
@@ -207,6 +210,14 @@ def _check_record_count(parts: Sequence[JsonPart | MsgpackPart]) -> None:
     count = sum(len(part.records) for part in parts)
     if count > RECORDS_MAX:
         raise invalid("appends", f"expected at most {RECORDS_MAX} records in total, got {count}")
+
+
+def _check_commit_count(request: Request, count: int) -> None:
+    """Refuse what a leader of the previous release would, while the cluster can still get one."""
+    level = request.context.live_replica().status.feature_level
+    if count > OLDER_COMMITS_MAX and level < levels.ONE_LOG:
+        expected = f"expected at most {OLDER_COMMITS_MAX} below feature level {levels.ONE_LOG}"
+        raise invalid("commits", f"{expected}, got {count}")
 
 
 async def _build_append(request: Request, part: JsonPart | MsgpackPart, at: int) -> Append:

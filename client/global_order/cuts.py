@@ -1,0 +1,90 @@
+"""A time as a cut through a topic's order of commits, expressed as an offset in each partition.
+
+Timestamps need not ascend. So each partition's own first record of that time would be no cut: a
+reader could get a key's old value from one partition, without the newer value from another.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from ...common.partitions import public_name
+from ..aio.concurrency import for_each
+from ..api.listings import list_streams
+from ..protocol import wire
+from ..transport.calls.call import Call
+from ..transport.calls.freshness import Freshness
+from .options import LogOptions
+from .source import NodePages
+
+if TYPE_CHECKING:
+    from ..api.base import Calls
+    from .pages import ReadPages
+
+_SEARCHES_AT_ONCE = 4
+"""Number of partitions that are read at a time; each response has a whole entry."""
+
+
+async def offsets_at_time(
+    log: Calls, topic: str, since: int, read: ReadPages | None = None
+) -> dict[str, int]:
+    """Return the offsets, by partition, of everything from the first record at or after `since`.
+
+    Without such a record, they are the ends of the partitions at one moment. `since` is in ms.
+    `read` yields the pages of the global order, by default those of the nodes.
+    """
+    read = read or NodePages(log._caller, log._timeout).log_pages
+    current = LogOptions(topic, consistency="linearizable", splits_entries=True)
+    after = await _index_before(read, replace(current, timestamp=since, limit=1, max_bytes=1))
+    # The ends are listed in steps, and so are no cut. But an end is right for a partition in which
+    # a later read finds no record beyond the cut.
+    ends = await _high_watermarks(log, topic, after)
+    offsets, read_to = await _first_offsets(read, replace(current, after=after), since)
+    if read_to is None:
+        return ends | offsets
+
+    async def search(partition: str) -> None:
+        alone = LogOptions(partition, read_to, limit=1, max_bytes=1, splits_entries=True)
+        async with aclosing(read(alone)) as pages:
+            async for page in pages:
+                if page.records:
+                    offsets[partition] = page.records[0].offset
+                if page.records or not page.more:
+                    return
+
+    await for_each([name for name in ends if name not in offsets], search, _SEARCHES_AT_ONCE)
+    return ends | offsets
+
+
+async def _index_before(read: ReadPages, options: LogOptions) -> int:
+    async with aclosing(read(options)) as pages:
+        return (await anext(pages)).after
+
+
+async def _high_watermarks(log: Calls, topic: str, min_index: int) -> dict[str, int]:
+    path = wire.build_path("v1", "streams")
+    call = Call.read(path, {"consistency": "linearizable"}, Freshness(min_index))
+    listed = await list_streams(log._caller, call, topic, log._new_attempts(None))
+    return {public_name(info.name): info.high_watermark for info in listed}
+
+
+async def _first_offsets(
+    read: ReadPages, options: LogOptions, since: int
+) -> tuple[dict[str, int], int | None]:
+    """Read at least the entry in which the cut lies, and return the first offsets beyond the cut.
+
+    Also return the Raft index up to which the partitions were read; None if to their ends.
+    """
+    offsets: dict[str, int] = {}
+    async with aclosing(read(options)) as pages:
+        while True:
+            page = await anext(pages)
+            for record in page.records:
+                if offsets or record.timestamp >= since or record.index != options.after + 1:
+                    offsets.setdefault(public_name(record.stream), record.offset)
+            if not page.more:
+                return offsets, None
+            if page.within is None and page.next > options.after:
+                return offsets, page.next

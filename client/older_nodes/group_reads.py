@@ -1,0 +1,48 @@
+"""A group's start in the global order on nodes of 0.17.0, which refuse the parameter `group`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from ..aio.concurrency import for_each
+from ..errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from ..global_order.options import LogOptions
+    from ..models.log import LogPage
+    from ..record import Record
+
+_TIME_MIN = 10**11
+"""Earliest time in ms that a node does not take for seconds."""
+
+
+def refuses_group(refusal: InvalidRequest) -> bool:
+    return refusal.facts.get("field") == "group"
+
+
+async def index_by_time(
+    node_page: Callable[[LogOptions], Awaitable[LogPage]],
+    options: LogOptions,
+    applied: int,
+    partitions: Iterable[str],
+    next_record: Callable[[str], Awaitable[Record | None]],
+) -> int:
+    """Return a Raft index before each partition's `next_record`, and at most `applied`.
+
+    It is exact if the timestamps ascend; otherwise the consumer rereads committed records.
+    """
+    times: list[int] = []
+
+    async def note_time(partition: str) -> None:
+        if (record := await next_record(partition)) is not None:
+            times.append(record.timestamp)
+
+    await for_each(partitions, note_time)
+    if not times:
+        return applied
+    if min(times) < _TIME_MIN:
+        return 0
+    probe = replace(options, until=0, timestamp=min(times), wait_ms=0)
+    return min(applied, (await node_page(probe)).after)
