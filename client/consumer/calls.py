@@ -137,12 +137,14 @@ class ConsumerCalls(JobCalls, TailCalls):
         position = checked_position(order_name(patterns))
         options = tail_options(patterns, 0, key, headers, None)
         options = replace(options, min_index=checked_min_index(after), splits_entries=True)
-        LogPages(self._followed_pages, options, on_gap)  # checks the arguments
+        latest = LogPages(self._followed_pages, options, on_gap)  # also checks the arguments
 
         def new_reader(lease: Lease, began: int, within: str | None, waits: bool) -> LogPages:
+            nonlocal latest
             first = replace(options, after=lease.offset or 0, within=within, cluster=lease.cluster)
             first = replace(first, began=began, wait_ms=POLL_MS if waits else 0)
-            return LogPages(self._followed_pages, first, on_gap)
+            latest = LogPages(self._followed_pages, replace(first, ids=latest.ids), on_gap)
+            return latest
 
         async def find_start(lease: Lease) -> Progress:
             assert since is not None
