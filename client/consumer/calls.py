@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
 from dataclasses import replace
 from functools import partial
 from typing import Any, Literal, get_args
@@ -15,6 +16,7 @@ from ..global_order.options import Headers, LogOptions, Streams
 from ..global_order.pages import LogPages
 from ..global_order.tails import TailCalls
 from ..models.groups import Lease
+from ..models.log import LogPage
 from ..parameters.arguments import (
     checked_choice,
     checked_group,
@@ -109,9 +111,15 @@ class ConsumerCalls(JobCalls, TailCalls):
         """Return the offsets of a new group that starts at a time, or at the end."""
         if since == END_MS:
             return await offsets_at_time(self, topic, since)
-        return await offsets_at_time(
-            self, topic, since, partial(self._followed_pages, on_gap=on_gap)
-        )
+        followed = partial(self._followed_pages, on_gap=on_gap)
+
+        def read(options: LogOptions) -> AsyncGenerator[LogPage]:
+            name = checked_patterns(options.streams)
+            # Removed records are reported once, and not again for each partition.
+            source = followed if name == topic else self._source.log_pages
+            return self._new_topic_pages(name, source, None).read(options)
+
+        return await offsets_at_time(self, topic, since, read, on_gap)
 
     def consume_log(
         self,

@@ -17,10 +17,12 @@ from ..protocol import wire
 from ..transport.calls.call import Call
 from ..transport.calls.freshness import Freshness
 from .options import LogOptions
+from .pages import LogPages
 from .source import NodePages
 
 if TYPE_CHECKING:
     from ..api.base import Calls
+    from ..tail.tail import OnGap
     from .pages import ReadPages
 
 _SEARCHES_AT_ONCE = 4
@@ -28,39 +30,44 @@ _SEARCHES_AT_ONCE = 4
 
 
 async def offsets_at_time(
-    log: Calls, topic: str, since: int, read: ReadPages | None = None
+    log: Calls, topic: str, since: int, read: ReadPages | None = None, on_gap: OnGap = "skip"
 ) -> dict[str, int]:
     """Return the offsets, by partition, of everything from the first record at or after `since`.
 
     Without such a record, they are the ends of the partitions at one moment. `since` is in ms.
-    `read` yields the pages of the global order, by default those of the nodes.
+    `read` yields the pages of the global order, by default those of the nodes. `on_gap` applies to
+    holes in history, and to records that are removed during the search.
     """
     read = read or NodePages(log._caller, log._timeout).log_pages
     current = LogOptions(topic, consistency="linearizable", splits_entries=True)
-    after = await _index_before(read, replace(current, timestamp=since, limit=1, max_bytes=1))
+    probe = replace(current, timestamp=since, limit=1, max_bytes=1)
+    after, began = await _position_of(read, probe)
     # The ends are listed in steps, and so are no cut. But an end is right for a partition in which
     # a later read finds no record beyond the cut.
     ends = await _high_watermarks(log, topic, after)
-    offsets, read_to = await _first_offsets(read, replace(current, after=after), since)
+    reader = LogPages(read, replace(current, after=after, began=began), on_gap)
+    offsets, read_to = await _first_offsets(reader, after + 1, since)
     if read_to is None:
         return ends | offsets
 
     async def search(partition: str) -> None:
         alone = LogOptions(partition, read_to, limit=1, max_bytes=1, splits_entries=True)
-        async with aclosing(read(alone)) as pages:
+        reader = LogPages(read, replace(alone, began=began), on_gap)
+        async with aclosing(reader.pages_to_end()) as pages:
             async for page in pages:
                 if page.records:
                     offsets[partition] = page.records[0].offset
-                if page.records or not page.more:
                     return
 
     await for_each([name for name in ends if name not in offsets], search, _SEARCHES_AT_ONCE)
     return ends | offsets
 
 
-async def _index_before(read: ReadPages, options: LogOptions) -> int:
+async def _position_of(read: ReadPages, options: LogOptions) -> tuple[int, int]:
+    """Return the `after` and `began` with which a read begins."""
     async with aclosing(read(options)) as pages:
-        return (await anext(pages)).after
+        page = await anext(pages)
+        return page.after, page.began
 
 
 async def _high_watermarks(log: Calls, topic: str, min_index: int) -> dict[str, int]:
@@ -71,20 +78,18 @@ async def _high_watermarks(log: Calls, topic: str, min_index: int) -> dict[str, 
 
 
 async def _first_offsets(
-    read: ReadPages, options: LogOptions, since: int
+    reader: LogPages, entry: int, since: int
 ) -> tuple[dict[str, int], int | None]:
-    """Read at least the entry in which the cut lies, and return the first offsets beyond the cut.
+    """Read at least the `entry` in which the cut lies, and return the first offsets beyond the cut.
 
     Also return the Raft index up to which the partitions were read; None if to their ends.
     """
     offsets: dict[str, int] = {}
-    async with aclosing(read(options)) as pages:
-        while True:
-            page = await anext(pages)
+    async with aclosing(reader.pages_to_end()) as pages:
+        async for page in pages:
             for record in page.records:
-                if offsets or record.timestamp >= since or record.index != options.after + 1:
+                if offsets or record.timestamp >= since or record.index != entry:
                     offsets.setdefault(public_name(record.stream), record.offset)
-            if not page.more:
-                return offsets, None
-            if page.within is None and page.next > options.after:
+            if page.more and page.within is None and page.next >= entry:
                 return offsets, page.next
+    return offsets, None

@@ -3,12 +3,25 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from time import time_ns
 
 from cute_logger.client import LeaseLost, PartitionRequired, Record, TxAppend
 
 from ..model import Content, Difference, Partition, expect, rows_of
 from ..run import Run, eventually, operation
 from .streams import delete
+
+
+async def check_commit_order(run: Run, topic: str, found: list[Record]) -> None:
+    """Compare the order of a consumer's records with the global order, which has its own checks."""
+    places = [(record.stream, record.offset) for record in found]
+    ordered = [(r.stream, r.offset) async for r in run.log.read_iter(topic)]
+    common = {*places} & {*ordered}  # compaction and retention may have run in between
+    expect(
+        f"the order of the consumer of {topic}",
+        [place for place in places if place in common],
+        [place for place in ordered if place in common],
+    )
 
 
 @operation(is_retried=True)
@@ -43,6 +56,7 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
             results = run.some(target)[:2]
             appends = [TxAppend(run.model.name_of(target), [each.record() for each in results])]
             run.model.acknowledge(target, results, (await consumer.transact(appends)).appends[0])
+    await check_commit_order(run, topic, found)
     check("consumer", {})
     expect("the consumer's is_exhausted", consumer.is_exhausted, True)
     ends = {partition.name: partition.end for partition in run.model.topic(topic)}
@@ -62,6 +76,24 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
             raise Difference(str(refusal)) from refusal
 
     await eventually(delete_group)
+
+
+@operation(weight=0.5)
+async def start_a_group_at_a_time(run: Run) -> None:
+    """The group gets the first record at or after the time, and then all, however old they are."""
+    topic, config = f"timed-{len(run.model.history)}", {"segment.bytes": 16_384}
+    await run.create(topic, config, run.random.randint(1, 3))
+    base_ms = time_ns() // 1_000_000 - 1000
+    times = [base_ms + run.random.randrange(10) for _ in range(8)]
+    for number, ms in enumerate(times):
+        partition = run.random.choice(run.model.topic(topic))
+        await run.append(partition, [Content(b"key", b"%d" % number, timestamp=ms)])
+    since = run.random.choice(times)
+    first = next(number for number, ms in enumerate(times) if ms >= since)
+    async with run.log.consume(topic, group=topic, start=since, until_empty=True) as consumer:
+        found = [int(record.value) async for record in consumer]
+    expect(f"the consumer of {topic} from a time", found, [*range(first, len(times))])
+    await delete(run, topic)
 
 
 @operation(weight=0.5)

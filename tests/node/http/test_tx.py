@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from cute_logger.common.transactions import COMMITS_MAX
 from cute_logger.node.http.body_counts import PARTS_MAX
 from cute_logger.node.http.handlers.records import RECORDS_MAX
 
@@ -133,6 +134,7 @@ async def test_records_are_taken_as_msgpack(shop) -> None:
         ({"commits": [commit(-1)]}, "commits[0].offset"),
         ({"commits": [commit(1), commit(2)]}, "commits[1].stream"),
         ({"commits": [commit(1) | {"group": "a b"}]}, "commits[0].group"),
+        ({"commits": [commit(1)] * (COMMITS_MAX + 1)}, "commits"),
         ({"appends": [invoice("x")] * (PARTS_MAX + 1)}, "appends"),
         ({"appends": [invoice(*["x"] * (RECORDS_MAX // 2))] * 3}, "appends"),
     ],
