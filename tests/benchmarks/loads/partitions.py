@@ -1,4 +1,4 @@
-"""The cost of consumers and workers with `partition="all"`, by the number of partitions."""
+"""The cost of consumers and workers of a whole topic, by the number of partitions."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import batched
+from statistics import median
 
 from benchmarks.tools.processes import cpu_s_of
 from benchmarks.tools.systems import CuteSystem, cute_cluster
 from benchmarks.tools.trial import Trial
-from cute_logger.client import AsyncClient, Job
+from cute_logger.client import AsyncClient, Job, TxAppend
 from cute_logger.client.aio.concurrency import for_each
 
 
@@ -32,6 +34,69 @@ async def partitions(
                 figures = await _busy(cluster, log, kind, topic, records // count * count)
                 figures |= await _idle(cluster, log, kind, topic, idle_s)
                 trial.note(f"{kind}, {count} partitions", figures)
+
+
+async def topic_consumers(
+    trial: Trial,
+    counts: str = "1,4,64",
+    records: int = 256_000,
+    singles: int = 40_000,
+    live: int = 1_000,
+) -> None:
+    """Measure the CPU time of a new group's consumer and one node, by the number of partitions.
+
+    The backlogs have `records` in batches of 500, and `singles` in batches of one. In the trickle,
+    `live` appends arrive at 200 a second, and are included. A record has 100 bytes.
+    """
+    async with cute_cluster(trial.folder, 1) as cluster, AsyncClient(cluster.servers) as log:
+        for count in map(int, counts.split(",")):
+            await fill(log, f"batches-{count}", count, records // count)
+            await _fill_singly(log, f"singles-{count}", count, singles)
+            await log.create_stream(f"trickle-{count}", partitions=count)
+            figures = {
+                "batches": await _backlog_s(cluster, log, f"batches-{count}"),
+                "singles": await _backlog_s(cluster, log, f"singles-{count}"),
+                "trickle": await _trickle_s(cluster, log, f"trickle-{count}", count, live),
+            }
+            trial.note(f"{count} partitions", {f"{name}, s": s for name, s in figures.items()})
+
+
+async def _fill_singly(log: AsyncClient, topic: str, count: int, records: int) -> None:
+    await log.create_stream(topic, partitions=count)
+    for numbers in batched(range(records), 100, strict=False):
+        await log.transact([TxAppend(f"{topic}@{n % count}", os.urandom(100)) for n in numbers])
+
+
+async def _backlog_s(cluster: CuteSystem, log: AsyncClient, topic: str) -> float:
+    """Return the median of three groups."""
+    seconds = []
+    for number in range(3):
+        with cpu_time(cluster, "s", 1) as figures:
+            async with log.consume(topic, group=f"{topic}-{number}", until_empty=True) as records:
+                async for _ in records:
+                    pass
+        seconds.append(sum(figures.values()))
+    return median(seconds)
+
+
+async def _trickle_s(
+    cluster: CuteSystem, log: AsyncClient, topic: str, count: int, appends: int
+) -> float:
+    async def append() -> None:
+        began = time.monotonic()
+        for number in range(appends):
+            await asyncio.sleep(began + number / 200 - time.monotonic())
+            await log.produce(f"{topic}@{number % count}", os.urandom(100))
+
+    async with log.consume(topic, group=topic) as records:
+        await log.produce(f"{topic}@0", b"first")
+        await anext(records)
+        with cpu_time(cluster, "s", 1) as figures:
+            appending = asyncio.create_task(append())
+            for _ in range(appends):
+                await anext(records)
+            await appending
+    return sum(figures.values())
 
 
 async def fill(log: AsyncClient, topic: str, count: int, per_partition: int) -> None:

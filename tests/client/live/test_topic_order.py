@@ -22,6 +22,7 @@ from cute_logger.client.global_order import calls
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.global_order.source import NodePages
 from cute_logger.client.older_nodes import small_transactions
+from cute_logger.common.transactions import OLDER_COMMITS_MAX
 from cute_logger.replication.levels import BASE_LEVEL
 from support.waiting import until
 
@@ -131,7 +132,7 @@ async def test_commit_is_one_entry_that_the_cluster_does_not_remember(node, log,
         await orders._commit()
         assert node.replica.status.applied_index == before + 1
     assert await offsets(log) == [2] * 4
-    assert [table.count for table in node.replica.machine.transaction_tables] == [0, 0]
+    assert [table.count for table in node.replica._engine.machine.transaction_tables] == [0, 0]
 
 
 @pytest.mark.parametrize(
@@ -143,7 +144,7 @@ async def test_other_commits_are_remembered(node, log, commit, options) -> None:
     await log.transact(
         commits=[TxCommit("g", "results", 0, **{"lease": lease} | commit)], **options
     )
-    assert sum(table.count for table in node.replica.machine.transaction_tables) == 1
+    assert sum(table.count for table in node.replica._engine.machine.transaction_tables) == 1
 
 
 async def test_refusal_after_a_lost_response_leaves_the_outcome_unknown(log, monkeypatch) -> None:
@@ -206,7 +207,8 @@ async def test_free_partition_is_taken_without_a_record(log) -> None:
 # ---- below feature level 11
 
 
-async def test_large_transaction_names_the_level(held_log) -> None:
+async def test_large_transaction_names_the_level(held_log, monkeypatch) -> None:
+    monkeypatch.setattr(small_transactions, "OLDER_COMMITS_MAX", OLDER_COMMITS_MAX)
     commits = [TxCommit(f"g{number}", "results", 0) for number in range(101)]
     with pytest.raises(InvalidRequest, match="at most 100 below feature level 11"):
         await held_log.transact(commits=commits)
