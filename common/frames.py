@@ -22,11 +22,15 @@ follow. Numbers are little-endian.
     7     client  CREDIT   u32: additional bytes of pages
     8     client  UNFOLLOW nothing; with request_id 0, the name of the application, as text
     9     client  TOKEN    the token, as text: the first frame, where HELLO has `needs_token`
+    10    client  FOLLOW_LOG  msgpack `FollowLogHead`, where HELLO has `pushes_log`
 
 A FOLLOW gets pages until a PROBLEM or an UNFOLLOW with its request_id ends it: one immediately,
 then as records are committed, and an empty one every `beat_ms` while there are none. The node sends
 while any credit is left, so one page may exceed it. Trimmed records end it with `offset_trimmed`.
 CREDIT and UNFOLLOW for a FOLLOW that has ended are ignored.
+
+A FOLLOW_LOG is a FOLLOW of the global order. In place of batches, its PAGE has the body of a
+response to `GET /v1/log` with `Accept: application/vnd.cute.log`.
 
 A node that requires a token reveals nothing until it has a valid one: its first HELLO names no
 leader and no cluster, and a second HELLO responds to the TOKEN. Any other frame in place of the
@@ -46,7 +50,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from .shared_calls import APPENDS_MAX
-from .units import MiB
+from .units import KiB, MiB
 
 VERSION: Final = 1
 PREAMBLE: Final = b"CUTE\x00\x00\x01\n"
@@ -62,8 +66,10 @@ PAGE: Final = 6
 CREDIT: Final = 7
 UNFOLLOW: Final = 8
 TOKEN: Final = 9
+FOLLOW_LOG: Final = 10
 
 CREDIT_MAX: Final = 16 * MiB
+QUERY_CHARS_MAX: Final = 64 * KiB
 RESPONSE_BYTES_MAX: Final = 17 * MiB
 """Largest frame from a node: one stored batch may take 16 MiB."""
 
@@ -98,6 +104,8 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     """True if the node accepts `NAME@0` for a stream's first partition."""
     counts_calls: bool = False
     """True if the node accepts `calls` in the head of an append."""
+    pushes_log: bool = False
+    """True if the node accepts FOLLOW_LOG."""
 
 
 class AppendHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -125,8 +133,17 @@ class FollowHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     """Expected stream id; the FOLLOW is refused if the name belongs to another stream."""
 
 
+class FollowLogHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    query: Annotated[str, Meta(max_length=QUERY_CHARS_MAX)]
+    """The query string of an ascending `GET /v1/log` that has `after`, and no end."""
+    credit: Annotated[int, Meta(ge=1, le=CREDIT_MAX)]
+
+
 class PageHead(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The head of a page of records [offset, next_offset); its first batch may begin earlier."""
+    """The head of a page of records [offset, next_offset); its first batch may begin earlier.
+
+    A page of the global order has 0 for all offsets.
+    """
 
     offset: int
     next_offset: int

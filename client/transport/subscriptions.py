@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from time import monotonic
 from zlib import crc32
@@ -16,7 +17,7 @@ from ..protocol.frames import MalformedFrame, PageHead
 from .calls.session import Session
 from .endpoints import Endpoints
 from .links.failures import NoResponse, NotSent
-from .links.framed import Subscription
+from .links.framed import FramedConnection, Subscription
 from .links.framed_pool import FramedPool
 from .links.lifetime import Lifetime
 from .links.trust import join_reasons
@@ -28,6 +29,9 @@ CONNECT_S = 5.0
 """Longest wait for a framed connection."""
 PATIENCE_S = 5.0
 """Longest wait for a pushed page, even an empty one, while no bytes of it arrive."""
+
+type _Send = Callable[[FramedConnection, str], Subscription | None]
+"""Sends the request for a subscription, given the connection and its node's URL."""
 
 
 class Subscriptions:
@@ -65,20 +69,24 @@ class Subscriptions:
 
         Raises ClusterUnreachable, and ClientUnusable as `ClusterCaller.call` does.
         """
+
+        def send(connection: FramedConnection, node: str) -> Subscription:
+            return connection.follow(node, stream, offset, after, stream_id, credit_bytes)
+
+        return await self._open(stream, after or 0, send)
+
+    async def follow_log(self, streams: str, after: int, query: str) -> Subscription | None:
+        """Like `follow`, for the read of the global order that the query string describes."""
+        return await self._open(streams, after, lambda link, node: link.follow_log(node, query))
+
+    async def _open(self, stream: str, after: int, send: _Send) -> Subscription | None:
         self._lifetime.check_loop()
         if self._watch.needs_discovery:
             await self._watch.discover(CONNECT_S)
-        subscribe = partial(self._subscribe, stream, offset, after, stream_id, credit_bytes)
-        return await self._site.send(after or 0, subscribe)
+        return await self._site.send(after, partial(self._subscribe, stream, send))
 
     async def _subscribe(
-        self,
-        stream: str,
-        offset: int | None,
-        after: int | None,
-        stream_id: str | None,
-        credit_bytes: int | None,
-        learner: str | None,
+        self, stream: str, send: _Send, learner: str | None
     ) -> Subscription | None:
         nodes = selection.confirmed_nodes(self._endpoints, rotation=self._rotation_of(stream))
         if learner is not None:
@@ -99,7 +107,7 @@ class Subscriptions:
                         tried.append(f"{node}: not ready: {unfit}")
                         self._site.record_failure(node)
                         continue
-                return connection.follow(node, stream, offset, after, stream_id, credit_bytes)
+                return send(connection, node)
             except NotSent as error:
                 self._endpoints.record_failure(node, monotonic())
                 self._site.record_failure(node)

@@ -30,6 +30,7 @@ def hello_frame(
         context.fitness.unfit if status else None,
         has_partition_names=True,
         counts_calls=True,
+        pushes_log=True,
     )
     return frames.frame(frames.HELLO, 0, greeting)
 
@@ -96,6 +97,11 @@ def heartbeat_payload(context: Context, stream: StreamInfo, offset: int) -> byte
         _partition_count(context, stream.name),
     )
     return codec.encode_page(head, ())
+
+
+def log_page_payload(context: Context, lag_ms: int, body: bytes) -> bytes:
+    """Return the payload of a PAGE with an encoded page of the global order."""
+    return codec.encode_page(frames.PageHead(0, 0, 0, 0, lag_ms, *_node_progress(context)), [body])
 
 
 def _node_progress(context: Context) -> tuple[str, str | None, int, int]:

@@ -46,6 +46,7 @@ async def test_a_node_greets_and_answers_an_append_with_its_receipt(node) -> Non
             "requests_max": 1024,
             "has_partition_names": True,
             "counts_calls": True,
+            "pushes_log": True,
             "cluster": node.replica.status.cluster_id,
             "beat_ms": 750,
         }

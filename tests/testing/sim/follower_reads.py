@@ -12,7 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from cute_logger import AsyncClient, ClusterUnreachable, ConditionFailed, SessionLost, UnknownKey
-from cute_logger.node.frames.feeds import Subscriber
+from cute_logger.node.frames.feeds import StreamSubscriber
 from cute_logger.node.requests.admission.traffic import RequestStats
 from cute_logger.testing.sim.system.kernel import Machine, kernel
 
@@ -32,7 +32,7 @@ pushes: Counter[str] = Counter()
 
 
 def count_at_the_nodes() -> None:
-    count_response, send = RequestStats.count_response, Subscriber.send
+    count_response, send = RequestStats.count_response, StreamSubscriber.send
 
     def count_read(
         traffic: RequestStats, route: tuple[str, str], status: int, count: int = 1
@@ -41,12 +41,12 @@ def count_at_the_nodes() -> None:
             reads[kernel.process.machine.name] += count
         count_response(traffic, route, status, count)
 
-    def count_push(subscriber: Subscriber, payload: bytes, end: int) -> None:
+    def count_push(subscriber: StreamSubscriber, payload: bytes, end: int) -> None:
         if end > subscriber.offset:
             pushes[kernel.process.machine.name] += 1
         send(subscriber, payload, end)
 
-    RequestStats.count_response, Subscriber.send = count_read, count_push
+    RequestStats.count_response, StreamSubscriber.send = count_read, count_push
 
 
 def delay_link(one: Machine, other: Machine, delay_s: float, until: float = inf) -> None:
