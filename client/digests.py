@@ -112,7 +112,7 @@ async def create_digest(
     partitions = {}
     names = [stream] if is_partition(stream) else first.partitions or [stream]
     for name in map(stored_name, names):
-        info = await _describe(log, name)
+        info = await _describe(log, public_name(name))
         start = info.log_start_offset
         while name not in partitions:
             hashed = _hash_ranges(log, info, split_offsets(start, info.high_watermark), progress)
@@ -221,7 +221,7 @@ def encode_records(records: Sequence[Record]) -> memoryview:
 
 
 async def _describe(log: AsyncClient, name: str) -> StreamInfo:
-    """Return a partition's current state; later reads on any node are at least as fresh."""
+    """Return a stream's current state; later reads on any node are at least as fresh."""
     await log.read_page(public_name(name), limit=1, until=0, consistency="linearizable")
     info = await log.stream(name)
     if "compact" in str(info.config.get("cleanup.policy")):
@@ -237,15 +237,16 @@ async def _check_partition(
 ) -> AsyncGenerator[Finding]:
     left = deque(digest.partitions[name])
     try:
-        info = await _describe(log, name)
+        info = await _describe(log, public_name(name))
+        is_of_topic = name == digest.stream and info.name != name
+        partitions = (await log.stream(name)).partitions if is_of_topic else ()
     except UnknownStream:
         yield _missing(name, left)
         return
     log_start = info.log_start_offset
-    if name == digest.stream:
-        coverage.other_partitions = [
-            it for it in info.partitions if stored_name(it) not in digest.partitions
-        ]
+    coverage.other_partitions += [
+        it for it in partitions if stored_name(it) not in digest.partitions
+    ]
     if left and (earlier := range(log_start, min(left[0].start, info.high_watermark))):
         coverage.earlier_offsets[name] = earlier
     while left and left[0].end <= info.high_watermark:

@@ -39,9 +39,9 @@ def prepare_stream(
     with translate_errors():
         try:
             last_position(client, stream)  # so that later reads see its creation
-            info = client.stream(stream)
         except UnknownStream:
-            info = client.create_stream(stored_name(stream), config)
+            client.create_stream(stored_name(stream), config)
+        info = client.stream(public_name(stream))
         there = {index.name: index.on for index in client.indexes(public_name(stream))}
         for name, on in indexes.items():
             if there.get(name) == on:

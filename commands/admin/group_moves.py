@@ -13,7 +13,6 @@ from ...common.partitions import (
     is_global_order,
     is_partition,
     order_patterns,
-    partition_name,
     public_name,
     stored_name,
     topic_of,
@@ -178,8 +177,8 @@ async def plan_move(client: AsyncClient, group: str, offsets: dict[str, int]) ->
             position = positions.get(name)
             origin = await _pattern_origin(client, name, position.offset if position else None)
         else:
-            info = await client.stream(name)
-            origin = _partition_origin(next(iter(info.partitions), name), info, positions)
+            info = await client.stream(public_name(name))
+            origin = _partition_origin(info.name if is_bare(name) else name, info, positions)
             if offsets[name] > origin.end:
                 raise BeyondHighWatermark(f"offset {offsets[name]} of {name} does not exist yet")
         return origin.move_to(offsets[name])
@@ -252,25 +251,11 @@ async def check_commit(
     else:
         for found in await client.groups(group, stream=public_name(stream)):
             positions = _positions_of(found)
-        if position := positions.get(stored_name(stream)):
-            info = await _bounds_and_settings(client, position)
+        if stored_name(stream) in positions or is_to_time:
+            info = await client.stream(public_name(stream))
             origin = _partition_origin(stream, info, positions)
-        elif is_to_time:
-            origin = _partition_origin(stream, await client.stream(stream), positions)
     is_new = not positions and not await most_lagging_groups(client, 1, group=group)
     return CommitCheck(origin, is_new, _unmoved_patterns(positions, [stream]))
-
-
-async def _bounds_and_settings(client: AsyncClient, position: GroupPosition) -> StreamInfo:
-    """Describe a position's partition; only its offsets and settings are valid.
-
-    The description of a first partition names all others, which could use up the byte quota.
-    """
-    name = stored_name(position.stream)
-    if not is_bare(name) or not (second := await client.streams(partition_name(name, 1))):
-        return await client.stream(name)
-    start, end = position.log_start_offset, position.high_watermark
-    return replace(second[0], log_start_offset=start, high_watermark=end)
 
 
 async def kafka_conflict(client: AsyncClient, group: str, streams: Iterable[str]) -> str | None:

@@ -215,9 +215,9 @@ def _count(removals: list[Removal]) -> int:
 
 def _names_if_partial(partitions: list[StreamInfo]) -> list[str]:
     first = partitions[0]
-    if is_bare(first.name) and len(partitions) >= len(first.partitions):
+    if is_bare(first.name) or len(partitions) == len(first.partitions):
         return []
-    return [public_name(each.name) for each in partitions]
+    return [each.name for each in partitions]
 
 
 async def _find_states(
@@ -244,14 +244,14 @@ async def _count_letters(
         checks.unchecked.append("for all open dead letters: the node is still counting them")
     open_letters = {stored_name(each.stream): each.open for each in counted.streams}
     losses = {topic: _LetterLosses() for topic in by_topic}
-    partitions = {removal.partition.name for removal in chain(*by_topic.values())}
+    partitions = {stored_name(removal.partition.name) for removal in chain(*by_topic.values())}
     for letters in counted.streams:
         for source in letters.sources:
             if (origin := stored_name(source.origin)) in partitions:
                 losses[topic_of(origin)].elsewhere[letters.stream] += source.open
 
     async def add(removal: Removal) -> None:
-        name = removal.partition.name
+        name = stored_name(removal.partition.name)
         count = min(open_letters.get(name, 0), removal.count_from())
         if count and await _may_reach_open_letter(client, removal):
             losses[topic_of(name)].lost += count
@@ -286,7 +286,7 @@ async def _find_group_losses(
         lost = losses[topic]
         nonempty = [removal for removal in by_topic[topic] if removal.count_from()]
         for removal in nonempty or by_topic[topic][:1]:
-            name, worst_case = removal.partition.name, removal.worst_case
+            name, worst_case = stored_name(removal.partition.name), removal.worst_case
             if checks.is_rationed:
                 readers = await _slowest_readers(client, name, checks)
             else:
@@ -320,7 +320,7 @@ async def _first_unread(
     client: AsyncClient, positions: dict[str, GroupPosition], partition: StreamInfo
 ) -> int:
     """Return the first offset that a group with these positions in its stream still needs."""
-    name = partition.name
+    name = stored_name(partition.name)
     patterns = [*filter(is_global_order, positions)]
     first_unread = partition.high_watermark
     if name in positions:

@@ -26,7 +26,6 @@ from .group_moves import (
     plan_move_to_time,
 )
 from .losses import offset_after
-from .selection import listed_name
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, GroupInfo, GroupPosition, StreamInfo
@@ -86,7 +85,8 @@ class _Positions:
 
     def covering(self, partition: StreamInfo) -> list[GroupPosition]:
         names = [name for name, each in self._patterns.items() if each.match(partition.name)]
-        return [self._by_name[name] for name in (*names, partition.name) if name in self._by_name]
+        names.append(stored_name(partition.name))
+        return [self._by_name[name] for name in names if name in self._by_name]
 
     def replaced_by(self, target: str, partitions: Iterable[StreamInfo]) -> list[GroupPosition]:
         """Return the positions, other than `target`'s own, that cover any of its partitions."""
@@ -145,8 +145,8 @@ async def plan_continuation(client: AsyncClient, name: str, target: str) -> Swit
     if is_global_order(target):
         plan, skipped = await _continue_on_pattern(client, name, target, known, others)
     else:
-        offsets = {listed_name(each): each.log_start_offset for each in others}
-        offsets |= {listed_name(each.partition): each.offset for each in known}
+        offsets = {each.name: each.log_start_offset for each in others}
+        offsets |= {each.partition.name: each.offset for each in known}
         plan, skipped = await plan_move(client, name, offsets), []
     remainder = await _plan_remainder(client, name, positions, replaced, partitions)
     return Switch(plan, replaced, remainder, skipped)
@@ -239,7 +239,7 @@ async def _check_no_gap_in_partition(client: AsyncClient, group: str, progress: 
     page = await client.read_log_page(public_name(partition.name), source.offset or 0, limit=1)
     if page.gaps:
         raise InvalidRequest(
-            f"records of {listed_name(partition)} were removed before group {group} read them:"
+            f"records of {partition.name} were removed before group {group} read them:"
             f" move its position {source.stream} past them first"
         )
 
@@ -266,7 +266,7 @@ async def _plan_remainder(
         _check_no_jobs(group, positions.covering(progress.partition))
         if positions.has_gap(progress.source):
             await _check_no_gap_in_partition(client, group, progress)
-    offsets = {listed_name(each.partition): each.offset for each in kept}
+    offsets = {each.partition.name: each.offset for each in kept}
     return await plan_move(client, group, offsets) if offsets else None
 
 
@@ -292,7 +292,7 @@ async def _continue_on_pattern(
     plan = await plan_move(client, group, {target: point.index_done})
     starts = await map_concurrently(lambda partition: point.offset_in(client, partition), others)
     skipped = [
-        listed_name(partition)
+        partition.name
         for partition, start in zip(others, starts, strict=True)
         if start > partition.log_start_offset
     ]

@@ -47,11 +47,6 @@ async def partition_names(client: StreamCalls, stream: str) -> list[str]:
     return [*(await client.stream(stream)).partitions] or [stream]
 
 
-def listed_name(partition: StreamInfo) -> str:
-    """Return the name by which users know a listed partition: `NAME@0` for a topic's first."""
-    return partition.partitions[0] if partition.partitions else partition.name
-
-
 async def is_topic(client: StreamCalls, name: str) -> bool:
     """Return whether `name` means several partitions.
 
@@ -82,7 +77,7 @@ async def required_topics(client: StreamCalls, pattern: str) -> Topics:
     """
     names = Patterns(checked_patterns(pattern)).names
     listed = await client.streams(pattern)
-    missing = {stored_name(name) for name in names} - {each.name for each in listed}
+    missing = {stored_name(name) for name in names} - {stored_name(each.name) for each in listed}
     for name in sorted(missing):
         await client.stream(name)  # the node knows whether it is missing or forbidden
     topics = fold_partitions(
@@ -103,7 +98,7 @@ async def recreated_topics(client: StreamCalls, pattern: str, topics: Topics) ->
     ids = {each.id for partitions in topics.values() for each in partitions}
     await require_latest_state(client)
     current = await client.streams(pattern)
-    return {each.name for each in current if each.id not in ids} & topics.keys()
+    return {stored_name(each.name) for each in current if each.id not in ids} & topics.keys()
 
 
 async def matching_groups(client: GroupCalls, pattern: str) -> list[GroupInfo]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from ...client.internal import indexes_by_stream
-from ...common.partitions import topic_of
+from ...common.partitions import stored_name, topic_of
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, IndexInfo, StreamInfo
@@ -55,6 +55,6 @@ def state_kinds(
     for partition in partitions:
         if is_compacted(partition):
             kinds[topic_of(partition.name)] = "compacted"
-        elif eventsourcing_indexes(indexes.get(partition.name, ())):
+        elif eventsourcing_indexes(indexes.get(stored_name(partition.name), ())):
             kinds[topic_of(partition.name)] = "eventsourcing"
     return kinds

@@ -11,10 +11,10 @@ from ...client.errors import BeyondHighWatermark, InvalidRequest
 from ...client.internal import require_latest_state
 from ...client.partitions import OFFSET_REASON, partition_required
 from ...common.moments import END_MS, SECONDS_END, looks_like_seconds, moment_text
-from ...common.partitions import is_bare, public_name, stored_name, topic_of
+from ...common.partitions import public_name, topic_of
 from .calls import Checks, Effort, Outcome, apply_each, map_concurrently
 from .losses import Loss, Removal, find_losses
-from .selection import listed_name, named_topics, required_topics
+from .selection import named_topics, required_topics
 from .state_streams import STATE_REASONS, StateKind, find_state_kinds
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ async def plan_trim_to_time(
 
 async def _check_unit(client: AsyncClient, removal: Removal, cut_off: int) -> None:
     """Raise InvalidRequest if the last removed record seems old only for a time in seconds."""
-    name = listed_name(removal.partition)
+    name = removal.partition.name
     page = await client.read_page(public_name(name), removal.before, order="desc", limit=1)
     for record in page.records:
         if looks_like_seconds(seconds := record.timestamp or 0) and seconds * 1000 >= cut_off:
@@ -110,8 +110,8 @@ async def check_trim(
 
 async def _removal_below(client: AsyncClient, name: str, before: int) -> Removal:
     await require_latest_state(client)
-    partition = await client.stream(stored_name(name))
-    if partition.partitions and is_bare(name):
+    partition = await client.stream(name)
+    if partition.partitions:
         raise partition_required(name, len(partition.partitions), OFFSET_REASON)
     if before > partition.high_watermark:
         raise BeyondHighWatermark(f"offset {before} does not exist yet")
@@ -160,7 +160,7 @@ async def _plan(
 
 async def apply_trim(client: AsyncClient, plan: TrimPlan) -> tuple[Outcome, dict[str, int]]:
     """Trim the partitions; also return their log start offsets. A recreated stream is kept."""
-    removals = {listed_name(removal.partition): removal for removal in plan.removals}
+    removals = {removal.partition.name: removal for removal in plan.removals}
     starts: dict[str, int] = {}
 
     async def trim(name: str) -> None:

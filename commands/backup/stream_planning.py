@@ -19,7 +19,7 @@ from itertools import groupby, islice
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import CuteError
 from cute_logger.client.internal import require_latest_state
-from cute_logger.client.models.descriptions import StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo, as_stored
 from cute_logger.client.protocol.wire import PATTERN
 from cute_logger.common.partitions import stored_name, topic_of
 from cute_logger.replication.model.partitions import partitions_of
@@ -105,7 +105,7 @@ async def plan_stream_restore(
     is_valid = is_pattern(streams) or PATTERN.fullmatch(streams)  # the planner reports a bad name
     found = [
         each
-        for each in await client.streams(streams if is_valid else None)
+        for each in map(as_stored, await client.streams(streams if is_valid else None))
         if each.name == streams or is_wanted(topic_of(each.name))
     ]
     plan = StreamPlan(new_name or "*", {each.id for each in found if each.id})

@@ -19,6 +19,7 @@ from cute_logger.client.api.partial_results import RETENTION
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import Forbidden, SessionLost, UnknownGroup
 from cute_logger.client.internal import set_default_consistency
+from cute_logger.client.models.descriptions import as_stored
 from cute_logger.client.models.streams import Page
 from cute_logger.client.record import Record
 from cute_logger.common.partitions import split_partition
@@ -75,7 +76,7 @@ async def prepare_sources(
     # This validates the pattern, and has the node catch up.
     began = (await client.read_log_page(pattern, until=0, consistency="linearizable")).index
     set_default_consistency(client, "local")  # the session includes that page
-    infos = {each.name: each for each in await client.streams(pattern)}
+    infos = {each.name: each for each in map(as_stored, await client.streams(pattern))}
     parts = sorted(map(split_partition, infos))
     catalogs = [Catalog(location, *each) for each in parts]
     generations: dict[str, int | None] = {}
@@ -166,7 +167,7 @@ async def _stop_offset(source: Source, head: Commit | None, bounds: Page) -> int
         return end
     later = await source.client.read_log_page(source.partition, source.began, limit=1, max_bytes=1)
     if later.records:
-        config = (await source.client.stream(source.name)).config
+        config = (await source.cluster.stream(source.name)).config
         if all(config.get(name, -1) == -1 for name in RETENTION):
             return min(end, later.records[0].offset)
     return end
@@ -366,7 +367,7 @@ async def _removed_ranges(
     starts = [start, *(each + 1 for each in offsets)]
     holes = ((low, min(high, log_start)) for low, high in zip(starts, offsets, strict=False))
     gaps = [(low, high) for low, high in holes if low < high]
-    if gaps and is_compacted(await source.client.stream(source.name)):
+    if gaps and is_compacted(await source.cluster.stream(source.name)):
         page = await source.client.read_log_page(source.partition, after, limit=1)
         return gaps[:1] if any(gap.why == "trim" for gap in page.gaps) else []
     return gaps

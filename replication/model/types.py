@@ -168,6 +168,9 @@ class StreamInfo:
     tombstones_from: int | msgspec.UnsetType = msgspec.UNSET
     """Offset from which compaction has removed no expired tombstone. Missing if unknown, in a
     stream without compaction, and in listings."""
+    records: int | msgspec.UnsetType = msgspec.UNSET
+    """With `whole_topics=1`: the number of retained offsets, including those whose records
+    compaction has removed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from msgspec import UnsetType, inspect
 from cute_logger.node.http.bodies import BATCHES, JSON, JSON_LINES, MSGPACK, TEXT, BodyTypes
 from cute_logger.node.http.handlers import events, health
 from cute_logger.node.http.handlers.cluster import get_cluster
+from cute_logger.node.http.handlers.descriptions import TopicInfo
 from cute_logger.node.http.handlers.global_order.events import LogHeartbeat
 from cute_logger.node.http.handlers.global_order.forms import LOG
 from cute_logger.node.http.handlers.global_order.log import read_log
@@ -33,6 +34,7 @@ from cute_logger.node.requests.problems import TABLE, Facts
 from cute_logger.node.requests.queries import LevelQuery, Query, StreamQuery
 from cute_logger.node.setting_values import Choice, Number
 from cute_logger.node.stream_settings import STREAM_SETTINGS, StreamSetting
+from cute_logger.replication.model.types import StreamInfo
 
 from .docstrings import attributes, paragraphs
 from .words import (
@@ -189,12 +191,18 @@ def _request_headers(route: Route) -> Iterator[str]:
     if route.handler in (delete_stream, patch_stream, trim_stream):
         yield "Cute-If-Stream-Id"
     if route.query is not None:
-        if issubclass(route.query, StreamQuery):
-            yield "Cute-Stream-Id"
-        if issubclass(route.query, LevelQuery):
-            yield "Cute-Prefer-Index"
-        yield "Cute-Cluster"
+        yield from _headers_of_query(route.query)
     yield "Cute-Request-Id"
+
+
+def _headers_of_query(query: type[msgspec.Struct]) -> Iterator[str]:
+    if issubclass(query, StreamQuery):
+        yield "Cute-Stream-Id"
+    if "whole_topics" in query.__struct_fields__:
+        yield "Cute-Whole-Topics"
+    if issubclass(query, LevelQuery):
+        yield "Cute-Prefer-Index"
+    yield "Cute-Cluster"
 
 
 # ---- responses
@@ -233,6 +241,10 @@ def _success(route: Route, status: HTTPStatus) -> Json:
         return answer
     form = route.returns if isinstance(route.returns, BodyTypes) else BodyTypes(route.returns)
     answer["content"] = _content(form)
+    if route.returns is StreamInfo:
+        topic = _content(BodyTypes(TopicInfo))
+        for kind, content in answer["content"].items():
+            content["schema"] = {"anyOf": [content["schema"], topic[kind]["schema"]]}
     if form.takes_batches:
         answer["headers"] |= _headers(OF_BATCHES)
         answer["content"] |= {kind: {"schema": {"type": "string"}} for kind in events.FORMS}
@@ -303,7 +315,7 @@ class Problem(Facts, kw_only=True):
 
 def _schemas() -> Json:
     """Return the schemas of all request and response bodies, and of their nested types."""
-    kinds: list[Any] = [Problem, events.Gap, events.Heartbeat, LogHeartbeat]
+    kinds: list[Any] = [Problem, events.Gap, events.Heartbeat, LogHeartbeat, TopicInfo]
     for route in ROUTES:
         for kind in (route.body, route.returns):
             if isinstance(kind, BodyTypes):

@@ -41,6 +41,7 @@ _REQUIRED_FIELDS: Final = {"AlterBody": ["config"]}
 """Fields that stay required, because generated constructors take them as arguments."""
 _OMITTED_PARAMETERS: Final = {
     "Content-Encoding",
+    "Cute-Whole-Topics",
     "Last-Event-ID",
     "header.NAME",
     "if",
@@ -48,6 +49,7 @@ _OMITTED_PARAMETERS: Final = {
     "key_field",
     "redirect",
     "time_field",
+    "whole_topics",
 }
 """Parameters for other media types, and those that generated code cannot use."""
 _NULL: Final = {"type": "null"}
@@ -115,7 +117,8 @@ def _response(full: Json, schemas: _Schemas) -> Json:
     response = {"description": full["description"]}
     for media_type, content in full.get("content", {}).items():
         if media_type in (JSON, PROBLEM):
-            response["content"] = {media_type: {"schema": schemas.convert(content["schema"])}}
+            body = _alternatives(content["schema"])[0]  # the others need an omitted parameter
+            response["content"] = {media_type: {"schema": schemas.convert(body)}}
     return response
 
 

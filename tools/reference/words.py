@@ -196,6 +196,7 @@ REQUEST_HEADERS: Final = {
     "Cute-Time-Zone": "With `Cute-Parse`, the zone of times that have none; by default the node's.",
     "Content-Encoding": "`gzip`, `deflate` or `zstd`. Size limits apply to the decompressed body.",
     "Cute-Stream-Id": "The same as the parameter `stream_id`.",
+    "Cute-Whole-Topics": "The same as the parameter `whole_topics`.",
     "Idempotency-Key": "1 to 256 visible ASCII characters. A retry with the same key is applied"
     " once, and returns the original receipt.",
     "Last-Event-ID": "The last event id received, unchanged, to resume an event stream.",

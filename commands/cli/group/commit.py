@@ -23,7 +23,7 @@ from ....client.errors import (
 from ....client.internal import partial_results, require_latest_state
 from ....client.parameters.arguments import checked_position
 from ....common.moments import END_MS
-from ....common.partitions import is_global_order, order_patterns, topic_of
+from ....common.partitions import is_global_order, order_patterns, public_name, topic_of
 from ...admin.calls import Checks, Effort, Outcome, advisory, map_concurrently
 from ...admin.group_moves import (
     CommitCheck,
@@ -409,7 +409,7 @@ async def _check_removed_records(
             await results.check(stream[1:], page.trimmed, (since, None), advice)
             await results.check_emptied(stream[1:], page.emptied, since)
         else:
-            starts = {stream: (await client.stream(stream)).log_start_offset}
+            starts = {stream: (await client.stream(public_name(stream))).log_start_offset}
             await results.check(stream, starts, (since, None), advice)
     except Gap as gap:
         raise InvalidRequest(

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ....common.defaults import LOCAL_ADVICE
-from ....common.partitions import order_name
+from ....common.partitions import order_name, topic_of
 from .output import escape_controls
 
 if TYPE_CHECKING:
@@ -126,7 +126,8 @@ def _complete_names(
         async with create_client(kind, ctx.params.get("server")) as client:
             set_default_consistency(client, "local")
             listed = await asyncio.wait_for(listing(client, pattern), COMPLETION_S)
-        return [info.name for info in listed]
+        names = (name for info in listed for name in (topic_of(info.name), info.name))
+        return [*dict.fromkeys(names)]
 
     try:
         with ctx.scope():

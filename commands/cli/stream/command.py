@@ -69,7 +69,8 @@ stream.add_command(digest)
 async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
     """List all streams, or those that match PATTERN, such as 'orders-*,stock'.
 
-    The fourth column is the size. --json adds the settings and the time of the last append.
+    A topic has a row for each partition, from NAME@0 on. The fourth column is the size. --json adds
+    the settings and the time of the last append.
     """
     async with describing_client(StreamCalls, server) as client:
         streams = await client.streams(pattern)
@@ -90,14 +91,11 @@ async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
 async def info(name: str, server: str | None, as_json: bool) -> None:
     """Show the offsets, size and settings of the stream NAME.
 
-    With several partitions, offsets and size are those of the first; text output adds totals.
+    A topic has the totals of its partitions, and no offsets: for those, name one, such as NAME@0.
     In a terminal, each setting that differs from its default is shown with that default.
     """
     async with describing_client(StreamCalls, server) as client:
-        found = await client.stream(name)
-        has_totals = found.partitions and not as_json
-        totals = _totals(await _partitions(client, found)) if has_totals else None
-        print_stream(found, totals, as_json=as_json)
+        print_stream(await client.stream(name), as_json=as_json)
 
 
 @stream.command(epilog="Example: cute stream rm 'chat-2025-*' --dry-run")
@@ -131,7 +129,8 @@ async def rm(name: str, is_sure: bool, is_dry: bool, server: str | None, as_json
 async def _confirm_removal(client: AsyncClient, name: str) -> None:
     checks = Checks(Effort.FULL)
     await checks.catch_up(client)
-    partitions = await _partitions(client, await client.stream(name))
+    found = await client.stream(name)
+    partitions = await client.streams(name) if found.partitions else [found]
     await _check_and_warn(client, {topic_of(name): partitions}, checks)
     parts = f"{len(partitions)} partitions and " if len(partitions) > 1 else ""
     confirm(client, f"Permanently delete {name} with {parts}{_offset_count(partitions):,} records?")
@@ -230,18 +229,5 @@ def _names_text(names: list[str]) -> str:
     return ", ".join(names[:GROUPS_SHOWN]) + more if names else "none"
 
 
-async def _partitions(client: StreamCalls, first: StreamInfo) -> list[StreamInfo]:
-    """Return the `StreamInfo` of each partition of a stream; `[first]` if it has only one."""
-    return await client.streams(first.name) if first.partitions else [first]
-
-
 def _offset_count(partitions: list[StreamInfo]) -> int:
-    return sum(each.high_watermark - each.log_start_offset for each in partitions)
-
-
-def _totals(partitions: list[StreamInfo]) -> dict[str, object]:
-    return {
-        "note": f"the figures above are those of the first of {len(partitions)} partitions",
-        "total_offsets": _offset_count(partitions),
-        "total_bytes": Size(sum(each.bytes for each in partitions)),
-    }
+    return sum(each.records for each in partitions)

@@ -15,6 +15,7 @@ import click
 
 from ....client.api.streams import StreamCalls
 from ....client.internal import add_partitions
+from ....client.models.descriptions import as_stored
 from ....common.units import approx_duration, count_text
 from ....replication.model.partitions import PARTITIONS_MAX
 from ...admin.selection import recreated_topics
@@ -233,7 +234,8 @@ async def _add_partitions(
         return
     if effects is not None and not is_sure:
         require_consent(client, f"add {count_text(len(effects.added), 'partition')} to {name}")
-    print_stream(await add_partitions(client, plan.partitions[0], total, config), as_json=as_json)
+    first = as_stored(plan.partitions[0])
+    print_stream(await add_partitions(client, first, total, config), as_json=as_json)
     if effects is not None:
         repeat_index_commands(name, effects)
 

@@ -11,7 +11,6 @@ import click
 
 from ....common.moments import END_MS, is_recent, looks_like_seconds, moment_text
 from ....common.units import check_not_months, count_text
-from ...admin.selection import listed_name
 from ...admin.state_streams import STATE_REASONS
 from ...admin.trims import (
     OnState,
@@ -227,7 +226,7 @@ def _plan_fields(plan: TrimPlan) -> dict[str, object]:
         "streams": [
             {"name": name, "loss": loss_fields(loss)} for name, loss in plan.losses.items()
         ],
-        "before": {listed_name(removal.partition): removal.before for removal in plan.removals},
+        "before": {removal.partition.name: removal.before for removal in plan.removals},
         "immutable": plan.immutable,
         "skipped": plan.skipped,
     }

@@ -12,9 +12,7 @@ if TYPE_CHECKING:
     from ....client import StreamInfo
 
 
-def print_stream(
-    stream: StreamInfo, totals: dict[str, object] | None = None, *, as_json: bool
-) -> None:
+def print_stream(stream: StreamInfo, *, as_json: bool) -> None:
     facts = asdict(stream)
     if not stream.partitions:
         del facts["partitions"]
@@ -29,7 +27,7 @@ def print_stream(
         facts["partitions"] = " ".join(stream.partitions)
     if stream.last_timestamp is not None:
         facts["last_timestamp"] = Timestamp(stream.last_timestamp)
-    print_fields(facts | (totals or {}) | config)
+    print_fields(facts | config)
 
 
 def _marked_settings(stream: StreamInfo) -> dict[str, str]:

@@ -14,13 +14,13 @@ import msgspec
 
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import key_route, require_latest_state, treat_trace_headers_as_data
-from cute_logger.client.models.descriptions import StreamInfo
+from cute_logger.client.models.descriptions import StreamInfo, as_stored
 from cute_logger.client.protocol.wire import MalformedResponse, decode_record
 from cute_logger.client.record import Record, build_record
 from cute_logger.client.transport.routes import Route
 from cute_logger.common.moments import is_ambiguous_number, moment_text, parse_moment
 from cute_logger.common.partitioners import DEFAULT_PARTITIONER, Partitioner
-from cute_logger.common.partitions import is_partition, number_at_end, public_name, stored_name
+from cute_logger.common.partitions import number_at_end, public_name, stored_name
 from cute_logger.replication.model.partitions import COPY_RECIPE
 from cute_logger.replication.state.settings import partitioner_of
 from cute_logger.storage.spooled_merge import SpooledMerge
@@ -355,11 +355,13 @@ class ImportRun:
 
 
 async def describe_partitions(client: AsyncClient, stream: str) -> list[StreamInfo]:
-    """Return a stream's partitions in order, or the one that it names. Raises UnknownStream."""
+    """Return a stream's partitions in order, or the one that it names, under their stored names.
+
+    Raises UnknownStream.
+    """
     info = await client.stream(stream)
-    if is_partition(stream) or not info.partitions:
-        return [info]
-    return (await required_topics(client, stream))[stream]
+    partitions = (await required_topics(client, stream))[stream] if info.partitions else [info]
+    return [*map(as_stored, partitions)]
 
 
 async def require_empty(

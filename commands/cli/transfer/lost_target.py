@@ -14,7 +14,7 @@ from cute_logger.client.errors import ConditionFailed
 from cute_logger.client.models.conditions import Unchanged
 from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.record import Record
-from cute_logger.common.partitions import public_name
+from cute_logger.common.partitions import public_name, stored_name
 
 from ...admin.selection import required_topics
 from ..reading.gaps import pages_skipping_gaps
@@ -52,7 +52,7 @@ class OtherWriters:
         """
         if len(self._ids) > 1:  # a condition covers one partition
             for info in (await required_topics(self._client, self._topic))[self._topic]:
-                await self._read_until(info.name, info.high_watermark)
+                await self._read_until(stored_name(info.name), info.high_watermark)
         while True:
             if name in self._busy:
                 records = records[:_CONDITIONS_MAX]

@@ -285,7 +285,7 @@ class Target:
         An import starts over, under a new suffix, if the earlier records were removed. Reimported
         records would follow newer ones, so by default this happens only in an empty stream.
         """
-        info = await self._client.stream(self._stream)
+        info = await self._client.stream(public_name(self._stream))
         is_empty = info.log_start_offset == info.high_watermark
         # Compaction removes only records that newer ones replace.
         self._is_compacted = is_compacted(info)
