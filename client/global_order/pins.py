@@ -6,14 +6,16 @@ stream. So a reader keeps the id with which it first saw each name, and ends whe
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from ..errors import UnknownStream
 from ..models.log import LogPage, stream_number
 from ..older_nodes.stream_ids import ids_of_records
 
 
-def pinned_after(page: LogPage, streams: str, pinned: Mapping[str, str]) -> Mapping[str, str]:
+def pinned_after(
+    page: LogPage, streams: str | Sequence[str], pinned: Mapping[str, str]
+) -> Mapping[str, str]:
     """Return the ids that a reader of `streams` has pinned once it has `page`.
 
     Raises UnknownStream if a name has another id now.
@@ -29,12 +31,6 @@ def pinned_after(page: LogPage, streams: str, pinned: Mapping[str, str]) -> Mapp
                 facts={"stream": name, "stream_id": pinned[name], "id": found},
             )
     return {**pinned, **ids}
-
-
-def check_exists(page: LogPage, stream: str) -> None:
-    """Raise UnknownStream if a page of the one name `stream` has found no such stream."""
-    if not page.streams:
-        raise UnknownStream(f"stream {stream} does not exist", facts={"stream": stream})
 
 
 def _is_same_stream(pinned: str, found: str, page: LogPage) -> bool:

@@ -14,6 +14,7 @@ import pytest
 from msgspec import UNSET
 
 from cute_logger.client import AsyncClient, Gap, UnknownStream
+from cute_logger.client.global_order.pages import continuing
 from cute_logger.node.http.handlers.global_order import log as handler
 from cute_logger.node.requests.reads import log_reads
 
@@ -91,6 +92,16 @@ async def test_read_ends_and_its_cursor_stays_valid(log, order: str):
     with pytest.raises(UnknownStream):
         await anext(pages)
     assert values(await log.read_log("t", cursor)) == ["new"]
+
+
+async def test_tail_that_continues_a_read_has_its_ids(log):
+    loaded = log.read_log_pages("t")
+    cursor = (await anext(loaded)).cursor
+    await loaded.aclose()
+    await recreate(log, "new")
+    continuing(loaded, tail := log.tail_log_pages("t", cursor))
+    with pytest.raises(UnknownStream):
+        await anext(tail)
 
 
 async def test_consumer_ends_and_its_group_continues(log):
