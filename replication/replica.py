@@ -53,6 +53,7 @@ from .api.restores import Restores
 from .api.status import Status
 from .api.stream_sizes import StreamSizes
 from .api.tokens import Tokens
+from .api.topic_searches import TopicSearches
 from .api.topics import Topics
 from .api.writes import Writes
 from .config import Limits, ReplicaConfig, Timing, copy_settings
@@ -136,6 +137,7 @@ class Replica:
         self.dead_letters = DeadLetters(self.writes, self.reads)
         self.letter_counts = LetterCounts(self.dead_letters, self.reads)
         self.indexes = Indexes(self.writes, self.reads, self.topics)
+        self.topic_searches = TopicSearches(self.reads, self.topics, self.indexes)
         self.tokens = Tokens(self.writes, self.reads)
         self.backups = Backups(self.writes, files)
         self.restores = Restores(self.writes)

@@ -29,16 +29,8 @@ from ...requests.reads.scan_budget import ScanBudget
 from ..bodies import JSON
 from ..request import Request, partitions_of, public_name
 from ..responses import send
-from .search import (
-    ParsedTerm,
-    TopicQuery,
-    check_partitions,
-    find_page,
-    parsed_terms,
-    position_of,
-    time_ms,
-    wait_for_cursor,
-)
+from .partition_pages import TopicQuery, find_page, position_of
+from .search import ParsedTerm, check_partitions, parsed_terms, time_ms, wait_for_cursor
 
 
 class CountQuery(TopicQuery, frozen=True, kw_only=True):

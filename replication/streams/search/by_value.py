@@ -79,7 +79,10 @@ class ValueSearch(Scan):
         self._terms = terms
         self._tree = tree
         self._hurry = hurry
-        self._end = stream.next_offset
+        self.end = stream.next_offset
+        """Offset from which records are left out."""
+        self._hits: list[Hit] = []
+        """The hits of the last round, which has found all of the page's records."""
 
     async def after(self, after: Hit | None) -> Hit | None:
         """Fill the page with the hits after `after`; return where to resume, None at the end."""
@@ -87,6 +90,7 @@ class ValueSearch(Scan):
         # The last round skips the remaining elements of large arrays.
         for least in (*ROUNDS, VISITS_MAX):
             hits, stop = await self._next_hits(after, max(least, self.page.room + 1))
+            self._hits = hits
             done = await self._add_hits(
                 [hit.offset for hit in hits], [hash(hit.value) for hit in hits]
             )
@@ -97,6 +101,12 @@ class ValueSearch(Scan):
                 break
         return after
 
+    def values(self) -> list[bytes]:
+        """Return the encoded value at which each record of the filled page was found."""
+        marks = self._verdicts
+        found = {offset: value for value, offset in self._hits if marks.get(offset) == hash(value)}
+        return [found[record.offset] for record in self.page.records]
+
     async def _next_hits(self, after: Hit | None, count: int) -> tuple[list[Hit], Hit | None]:
         """Return about `count` hits past `after`, and the last entry visited (None at the end)."""
         is_reverse = self._terms.is_descending
@@ -104,12 +114,12 @@ class ValueSearch(Scan):
         if after is not None and is_reverse:
             high = _entry_key(after)
         elif after is not None:
-            low = _entry_key(after) + b"\0"
+            low = entry(after.value, after.offset + 1)
         uncommitted, covered = self._uncommitted_entries(low, high)
         through, hits, stop = await self._look_up(low, high, count)
         newer: list[Hit] = []
         if through in covered:  # otherwise the tree has failed, or has advanced meanwhile
-            newer = [hit for hit in map(split, uncommitted) if through <= hit.offset < self._end]
+            newer = [hit for hit in map(split, uncommitted) if through <= hit.offset < self.end]
             through = covered.stop
         newer += await self._unindexed_hits(max(through, self.stream.log_start_offset), low, high)
         if not newer:
@@ -128,7 +138,7 @@ class ValueSearch(Scan):
         """Return the range's entries that are not in the tree yet, and the offsets they cover."""
         if self._tree is None:
             return [], range(0)
-        index_cached_records([self._tree], self._reader, self._end)
+        index_cached_records([self._tree], self._reader, self.end)
         if (view := self._tree.view()) is None:
             return [], range(0)
         found: list[bytes] = []
@@ -149,7 +159,7 @@ class ValueSearch(Scan):
             opened.find,
             low,
             high,
-            offsets=range(self.stream.log_start_offset, self._end),
+            offsets=range(self.stream.log_start_offset, self.end),
             count_max=count,
             is_reverse=self._terms.is_descending,
         )
@@ -175,13 +185,13 @@ class ValueSearch(Scan):
         """Wait until the tree lags by `TAIL_RECORDS_MAX` at most. Raises NotReady."""
         waited_s = 0.0
         while (
-            self._end - max(self._covered_offset(), self.stream.log_start_offset) > TAIL_RECORDS_MAX
+            self.end - max(self._covered_offset(), self.stream.log_start_offset) > TAIL_RECORDS_MAX
         ):
             if self._tree is None or waited_s >= TAIL_WAIT_S:
                 raise NotReady(
                     "the index is too far behind to return results ordered by value",
                     covered=self._covered_offset(),
-                    high_watermark=self._end,
+                    high_watermark=self.end,
                 )
             self._wake_indexer()
             await asyncio.sleep(TAIL_CHECK_S)
@@ -190,7 +200,7 @@ class ValueSearch(Scan):
     async def _unindexed_hits(self, start: int, low: bytes, high: bytes) -> list[Hit]:
         """Return the hits among the records that the secondary index does not cover."""
         hits: list[Hit] = []
-        offsets = range(start, self._end)
+        offsets = range(start, self.end)
         while offsets:
             offsets = await self._step(offsets, found := Page(len(offsets), MATCH_BYTES))
             for record in found.records:

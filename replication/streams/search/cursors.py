@@ -2,7 +2,8 @@
 
 A cursor holds the secondary index's id, so that it is refused after a redefinition; a digest of the
 search; and the Raft index of its page, so that the next page is at least as recent. In a search by
-query the digest covers the ids of all its indexes.
+query the digest covers the ids of all its indexes. A topic's cursor has the ids of its first
+partition.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from ...errors import BadSearch
 
 CHARS_MAX: Final = 2_048
 _VERSION: Final = 1
+_TOPIC_VERSION: Final = 2
 _TEXT: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{CHARS_MAX}}}", re.ASCII)
 _Value: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=511)]
 
@@ -37,6 +39,16 @@ class QueryBounds(msgspec.Struct, frozen=True, array_like=True):
     """Exclusive upper bound on timestamps."""
 
 
+class TopicPosition(msgspec.Struct, frozen=True, array_like=True):
+    """The part of a cursor that only a topic's has: with `offset`, a `GlobalPosition`."""
+
+    entry: Number
+    number: Number
+    stream_id: Number
+    until: Number
+    """In a search by query, the last Raft index that it covers."""
+
+
 class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     version: int
     stream_id: Number
@@ -48,6 +60,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     value: _Value | None
     """Encoded value of the last record looked at; None in a search by offset."""
     moment: QueryBounds | None = None
+    topic: TopicPosition | None = None
 
     @property
     def hit(self) -> Hit | None:
@@ -61,12 +74,14 @@ def encode_cursor(
     applied_index: int,
     position: int | Hit,
     moment: QueryBounds | None = None,
+    topic: TopicPosition | None = None,
 ) -> str:
     offset, value = position, None
     if isinstance(position, Hit):
         offset, value = position.offset, position.value
     assert isinstance(offset, int)
-    cursor = Cursor(_VERSION, stream_id, index_id, digest, applied_index, offset, value, moment)
+    identity = _version_of(topic), stream_id, index_id, digest
+    cursor = Cursor(*identity, applied_index, offset, value, moment, topic)
     return base64.urlsafe_b64encode(msgspec.msgpack.encode(cursor)).rstrip(b"=").decode()
 
 
@@ -79,6 +94,10 @@ def decode_cursor(text: str) -> Cursor:
         cursor = msgspec.msgpack.decode(packed, type=Cursor)
     except msgspec.MsgspecError, ValueError, binascii.Error:
         raise BadSearch("cursor: invalid cursor", field="cursor") from None
-    if cursor.version != _VERSION:
+    if cursor.version != _version_of(cursor.topic):
         raise BadSearch("cursor: unsupported cursor version", field="cursor")
     return cursor
+
+
+def _version_of(topic: TopicPosition | None) -> int:
+    return _VERSION if topic is None else _TOPIC_VERSION

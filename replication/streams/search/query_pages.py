@@ -19,6 +19,7 @@ from ...state.stream import Stream
 from .cursors import QueryBounds, encode_cursor
 from .filter import NO_FILTER, Filter
 from .parts import Page
+from .search import Search
 from .searches import Searches, check_retained, checked_cursor, index_definition
 from .tally import CountRequest
 
@@ -51,6 +52,16 @@ class QueryRequest:
         """The names of the query's secondary indexes, sorted."""
         return sorted({term.index for item in self.items for term in item if term.index})
 
+    def digest(
+        self, stream: Stream, topic: Stream | None, sources: Mapping[str, str] | None
+    ) -> bytes:
+        """Return the digest for the query's cursors. Raises UnknownIndex."""
+        ids = [index_definition(stream, name, topic).id for name in self.indexes]
+        parts = (self.items, ids, self.after, self.is_descending)
+        where = self.filter.where
+        more = (where, self.count, sources) if where or self.count else ()
+        return xxh3_64_digest(msgspec.msgpack.encode((*parts, *more)))
+
 
 class QueryPage(NamedTuple):
     """One page of a search by query."""
@@ -82,11 +93,7 @@ async def query_page(
     Raises UnknownIndex, UnknownStream, BadSearch; OffsetTrimmed if records after `asked.after` are
     gone.
     """
-    ids = [index_definition(stream, name, topic).id for name in asked.indexes]
-    parts = (asked.items, ids, asked.after, asked.is_descending)
-    where = asked.filter.where
-    more = (where, asked.count, sources) if where or asked.count else ()
-    digest = xxh3_64_digest(msgspec.msgpack.encode((*parts, *more)))
+    digest = asked.digest(stream, topic, sources)
     if cursor is None:
         end, start = stream.next_offset, 0 if asked.after is None else asked.after + 1
         if asked.after is not None:
@@ -100,17 +107,7 @@ async def query_page(
         if known.moment is None or known.moment.high_watermark > stream.next_offset:
             raise BadSearch("cursor: it belongs to another search", field="cursor")
         moment, at = known.moment, min(known.offset, known.moment.high_watermark)
-    # Records carry their own timestamps, in any order, so a time range has no end offset.
-    to_ms = moment.to_ms if moment.to_ms < END_MS else END_MS + 1
-    times = range(moment.from_ms, to_ms) if moment.from_ms or to_ms < END_MS else None
-    query = searches.query(stream, asked.items, topic=topic)
-    if (wanted := asked.filter._replace(times=times)) != NO_FILTER:
-        offsets = range(moment.start, moment.high_watermark)
-        query = searches.filtered(stream, query, wanted, sources or {}, offsets)
-    # `KnownMatches` would keep each text alive, and has no bound on their size.
-    is_known = asked.count is None and asked.filter == Filter(where)
-    identity = (stream.id, digest, times) if is_known else None
-    search = searches.build_search(stream, query, page, identity)
+    search = search_for_query(searches, stream, asked, moment, digest, topic, sources, page)
     if asked.is_descending:
         start, position = moment.start, await search.fill_descending(moment.start, at)
     else:
@@ -120,3 +117,27 @@ async def query_page(
     if position is not None:
         cursor = encode_cursor(stream.id, 0, digest, applied_index, position, moment)
     return QueryPage(page.records, None if position is None else cursor, moment.high_watermark)
+
+
+def search_for_query(
+    searches: Searches,
+    stream: Stream,
+    asked: QueryRequest,
+    moment: QueryBounds,
+    digest: bytes,
+    topic: Stream | None,
+    sources: Mapping[str, str] | None,
+    page: Page,
+) -> Search:
+    """Return the means to fill `page` with a query's matches, within the times of `moment`."""
+    # Records carry their own timestamps, in any order, so a time range has no end offset.
+    to_ms = moment.to_ms if moment.to_ms < END_MS else END_MS + 1
+    times = range(moment.from_ms, to_ms) if moment.from_ms or to_ms < END_MS else None
+    query = searches.query(stream, asked.items, topic=topic)
+    if (wanted := asked.filter._replace(times=times)) != NO_FILTER:
+        offsets = range(moment.start, moment.high_watermark)
+        query = searches.filtered(stream, query, wanted, sources or {}, offsets)
+    # `KnownMatches` would keep each text alive, and has no bound on their size.
+    is_known = asked.count is None and asked.filter == Filter(asked.filter.where)
+    identity = (stream.id, digest, times) if is_known else None
+    return searches.build_search(stream, query, page, identity)
