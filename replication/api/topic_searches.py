@@ -10,7 +10,7 @@ from functools import partial
 from ...storage.batches.record import StoredRecord
 from ...storage.indexes.tree_entries import Hit
 from ..errors import BadSearch
-from ..model.patterns import Patterns
+from ..model.patterns import compile_patterns
 from ..state.stream import Stream
 from ..streams.global_order.order import RecordsRemoved
 from ..streams.global_order.partition_searches import (
@@ -24,7 +24,7 @@ from ..streams.global_order.partition_searches import (
     Point,
 )
 from ..streams.global_order.positions import GlobalPosition
-from ..streams.global_order.record_positions import positions_of
+from ..streams.global_order.record_positions import places_of
 from ..streams.global_order.search_merge import SearchMerge
 from ..streams.search.cursors import Cursor, QueryBounds, TopicPosition, encode_cursor
 from ..streams.search.parts import Page, size_of
@@ -47,13 +47,14 @@ class TopicResult:
     coverage: float
     """Share of the topic's records that the secondary indexes cover on this node, 0 to 1."""
     partitions: list[Stream]
+    trimmed: list[Stream]
+    """The partitions whose trimmed records could have been among the results so far."""
     high_watermark: int
     """The first partition's high watermark; in a query, that at its first page."""
     index: int
     """Raft index that this node had applied when the search began."""
     types: dict[str, str]
     """The type that each of `eq`, `ge` and `lt` was interpreted as."""
-    lag_ms: int
 
     @property
     def records(self) -> list[StoredRecord]:
@@ -87,15 +88,15 @@ class TopicSearches:
         known = None if cursor is None else checked_cursor(cursor, *identity, in_topic=True)
 
         def part_in(stream: Stream) -> PartitionSearch:
-            search, end = prepare_search(stream, index, asked, first), stream.next_offset
+            search, top = prepare_search(stream, index, asked, first), stream.next_offset
             if asked.eq is not None:
                 build = partial(reads.searches.for_one_value, search)
-                return ByCommit(reads, stream, page.budget, is_down=is_down, end=end, build=build)
-            fill = partial(reads.searches.fill_by_value, search, end)
+                return ByCommit(reads, stream, page.budget, is_down=is_down, end=top, build=build)
+            fill = partial(reads.searches.fill_by_value, search, top)
             return ByValue(reads, stream, page.budget, is_down=is_down, fill=fill)
 
         searches = [part_in(each) for each in partitions if each.next_offset]
-        high_watermark, coverage = first.next_offset, self._indexes.coverage(partitions, [index])
+        end, coverage = first.next_offset, self._indexes.coverage(partitions, [index])
         if known is None:
             start = None if asked.eq is None else _first_point(applied, is_down=is_down)
         elif known.topic is None:
@@ -104,8 +105,10 @@ class TopicSearches:
             start = _point_of(known)
         matches, point = await self._merge(searches, page, start, is_down=is_down)
         cursor = None if point is None else _cursor_at(point, *identity, applied)
+        is_newest_first = is_down and asked.eq is not None
+        trimmed = await self._trimmed(partitions, page, matches, point, is_newest_first)
         types = own.terms.types()
-        return TopicResult(matches, cursor, coverage, partitions, high_watermark, applied, types)
+        return TopicResult(matches, cursor, coverage, partitions, trimmed, end, applied, types)
 
     async def query(
         self, topic: str, asked: QueryRequest, page: Page, cursor: str | None
@@ -129,8 +132,10 @@ class TopicSearches:
             bounds = known.moment
             if known.topic is None:
                 matches, cursor = await self._query_before_growth(first, asked, page, cursor)
+                is_last = cursor is None and page.room > 0
+                trimmed = [first] if first.log_start_offset and (is_last or not is_down) else []
                 end = bounds.high_watermark
-                return TopicResult(matches, cursor, coverage, partitions, end, applied, {})
+                return TopicResult(matches, cursor, coverage, partitions, trimmed, end, applied, {})
             start, until = _point_of(known), known.topic.until
         searched = [each for each in partitions if each.next_offset]
         ends = [each.next_offset for each in searched]
@@ -143,10 +148,12 @@ class TopicSearches:
         ]
         matches, point = await self._merge(searches, page, start, is_down=is_down)
         if asked.after is not None:
-            await self._check_retained(partitions, 0 if is_down else start[1].entry, until)
+            for stream in await self._trimmed_in(partitions, 0 if is_down else start[1].entry):
+                check_retained(stream, 0)
         cursor = None if point is None else _cursor_at(point, *identity, applied, bounds, until)
+        trimmed = await self._trimmed(partitions, page, matches, point, is_down)
         end = bounds.high_watermark
-        return TopicResult(matches, cursor, coverage, partitions, end, applied, {})
+        return TopicResult(matches, cursor, coverage, partitions, trimmed, end, applied, {})
 
     def _query_in(
         self,
@@ -186,16 +193,41 @@ class TopicSearches:
         merge = SearchMerge(searches, page, start, is_down=is_down)
         return merge.matches, await merge.fill()
 
-    async def _check_retained(self, partitions: Sequence[Stream], since: int, until: int) -> None:
-        """Raise OffsetTrimmed if a trim has removed records of the Raft entries in this range."""
-        trimmed = {each.identity: each for each in partitions if each.log_start_offset}
+    # ---- trims
+
+    async def _trimmed(
+        self,
+        partitions: Sequence[Stream],
+        page: Page,
+        matches: Sequence[Match],
+        rest: Point | None,
+        is_newest_first: bool,
+    ) -> list[Stream]:
+        """Return `TopicResult.trimmed`, for a page after which the search continues at `rest`.
+
+        The newest matches are complete until they pass the oldest record of a trimmed partition.
+        """
+        reached = rest if page.room else matches[-1].point
+        if not is_newest_first or reached is None:
+            return await self._trimmed_in(partitions, 0)
+        position = reached[1]
+        candidates = await self._trimmed_in(partitions, position.entry)
+        spots = await self._reads.order.offsets_at(candidates, position)
+        return [
+            stream
+            for stream, spot in zip(candidates, spots, strict=True)
+            if spot.offset <= stream.log_start_offset
+        ]
+
+    async def _trimmed_in(self, partitions: Sequence[Stream], since: int) -> list[Stream]:
+        """Return the partitions that a trim has cost records of the Raft entry `since` or later."""
+        trimmed = [each for each in partitions if each.log_start_offset]
         if trimmed and since:
+            order, patterns = self._reads.order, compile_patterns(partitions[0].name)
             with suppress(RecordsRemoved):
-                patterns = Patterns(partitions[0].name)
-                gaps = await self._reads.order.gaps(patterns, since - 1, until)
-                trimmed = {gap.id: trimmed[gap.id] for gap in gaps if gap.id in trimmed}
-        for stream in trimmed.values():
-            check_retained(stream, 0)
+                ids = {gap.id for gap in await order.gaps(patterns, since - 1, order.applied_index)}
+                return [each for each in trimmed if each.identity in ids]
+        return trimmed
 
     # ---- cursors from the time when the first partition was the only one
 
@@ -206,8 +238,8 @@ class TopicSearches:
             offset += 1
         position = GlobalPosition(cursor.applied_index + 1)
         if offset < first.next_offset:
-            known = (await positions_of(self._reads, first, [offset])).get(offset)
-            own = BEGINNING if known is None else GlobalPosition(*known, first.id, offset)
+            known = (await places_of(self._reads, first, [offset])).get(offset)
+            own = BEGINNING if known is None else GlobalPosition(*known[:2], first.id, offset)
             position = min(position, own)
         return value, position
 
@@ -226,13 +258,13 @@ class TopicSearches:
             find_timestamp=partial(reads.find_timestamp, first.name),
             sources=reads.sources_in(first, asked.names),
         )
-        known = await positions_of(reads, first, [each.offset for each in records])
+        known = await places_of(reads, first, [each.offset for each in records])
         if asked.after is not None and records:
             check_retained(first, min(records[0].offset, records[-1].offset))
         matches = []
         for record in records:
             if record.offset in known:
-                position = GlobalPosition(*known[record.offset], first.id, record.offset)
+                position = GlobalPosition(*known[record.offset][:2], first.id, record.offset)
                 matches.append(Match((b"", position), first, record, size_of(record)))
         return matches, next_cursor
 

@@ -15,12 +15,13 @@ from cute_logger.storage.indexes.tree_entries import Hit
 from ...state.stream import Stream
 from ..search.by_value import ValueSearch
 from ..search.parts import RECORD_BYTES, Budget, Page, Reader, remainder, size_of
+from ..search.places import Places
 from ..search.search import Search
 from .positions import GlobalPosition, StreamOffset
-from .record_positions import positions_of
+from .record_positions import places_of
 
 Point: TypeAlias = tuple[bytes, GlobalPosition]
-"""A point between two records in the order of a search: an encoded value, and a global position.
+"""A place between two records in the order of a search: an encoded value, and a global position.
 
 The value is empty in a search by commit. A record's own point is the one that a search reaches
 first: below it if the search ascends, and above it otherwise.
@@ -59,7 +60,8 @@ class _StepPage(Page):
     """The records of one step, which share their budget with those of the earlier ones."""
 
     def __init__(self, step: Step, budget: Budget | None) -> None:
-        super().__init__(step.records_max, step.bytes_max, budget=budget)
+        self.places = Places()
+        super().__init__(step.records_max, step.bytes_max, budget=budget, on_read=self.places.note)
         self._other_bytes = step.held_bytes
 
     @property
@@ -104,7 +106,7 @@ class PartitionSearch(ABC):
 
     @abstractmethod
     def _continue_at(self, value: bytes, offset: int) -> None:
-        """Let the next step begin at the point below the record with this value and offset."""
+        """Let the next step begin at the place below the record with this value and offset."""
 
     def drop_found(self) -> int:
         """Go back to before the waiting matches; return the memory that this frees."""
@@ -117,7 +119,7 @@ class PartitionSearch(ABC):
         return freed
 
     async def _finish_step(
-        self, page: Page, values: Sequence[bytes], end: tuple[bytes, int, bool] | None
+        self, page: _StepPage, values: Sequence[bytes], end: tuple[bytes, int, bool] | None
     ) -> None:
         """Take over a step's records, which have these `values`.
 
@@ -125,13 +127,14 @@ class PartitionSearch(ABC):
         is above it; None at the end of the partition.
         """
         stream, reached, further = self.stream, self.head, self._further
-        offsets = [record.offset for record in page.records]
-        positions = await positions_of(self._reader, stream, [*offsets, end[1]] if end else offsets)
+        offsets = [record.offset for record in page.records] + ([end[1]] if end else [])
+        positions = page.places.by_offset
+        positions |= await places_of(self._reader, stream, set(offsets).difference(positions))
 
         def point_of(value: bytes, offset: int, is_above: bool) -> Point:
             if (known := positions.get(offset)) is None:  # trimmed, like all below it
                 return value, BEGINNING
-            return value, GlobalPosition(*known, stream.id, offset + is_above)
+            return value, GlobalPosition(known.index, known.number, stream.id, offset + is_above)
 
         # An offset that compaction has emptied has the position of a later record, hence `further`.
         for record, value in zip(page.records, values, strict=True):

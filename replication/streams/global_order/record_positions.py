@@ -13,19 +13,19 @@ from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
 from ...errors import OffsetTrimmed, unknown_stream
 from ...state.stream import Stream
 from ..search.parts import Reader
+from ..search.places import Place
 from ..search.record_loader import CHUNK, STEP_BYTES
 
-_Positions = dict[int, tuple[int, int]]
 _BATCH_BYTES_MIN: Final = STEP_BYTES // CHUNK
 """Cost of reading a small batch, so that a job on the streams thread reads a limited number."""
 
 
-async def positions_of(reader: Reader, stream: Stream, offsets: Iterable[int]) -> _Positions:
-    """Return the Raft index and batch number of each offset that is not trimmed.
+async def places_of(reader: Reader, stream: Stream, offsets: Iterable[int]) -> dict[int, Place]:
+    """Return the place of each offset that is not trimmed.
 
     The offsets must be below the high watermark. Raises UnknownStream, Unreadable.
     """
-    found: _Positions = {}
+    found: dict[int, Place] = {}
     left = sorted(offsets, reverse=True)
     while left:
         if left[-1] < stream.log_start_offset:
@@ -39,18 +39,18 @@ async def positions_of(reader: Reader, stream: Stream, offsets: Iterable[int]) -
     return found
 
 
-def _note(batches: Sequence[Batch], left: list[int], found: _Positions) -> bool:
+def _note(batches: Sequence[Batch], left: list[int], found: dict[int, Place]) -> bool:
     """Move the offsets that `batches` cover from the end of `left` to `found`; False if none."""
     count = len(left)
     for batch in batches:
         for end, index, number in batch.places():
             while left and left[-1] < end:
-                found[left.pop()] = index, number
+                found[left.pop()] = Place(index, number, batch.timestamp)
     return len(left) < count
 
 
 def _note_from_files(
-    read: Callable[[int], list[Batch]], left: list[int], found: _Positions
+    read: Callable[[int], list[Batch]], left: list[int], found: dict[int, Place]
 ) -> bool:
     """Like `_note`, for the batches that one job on the streams thread may read."""
     count, room = len(left), STEP_BYTES
