@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import aclosing
 from typing import Any
 
-from cute_logger.client import UnknownKey
+from cute_logger.client import Record, UnknownKey
 from support.text_search import contains, readings
 
 from ..compare import View, reader
@@ -88,7 +88,15 @@ async def all_partitions(view: View) -> None:
             found = [row for row in found if verdicts.get(row.offset, 0) is not None]
             what = f"{name} in a query of its topic, {short(items)} {short(options)}"
             expect(what, found, [row for row in own if verdicts[row.offset]])
+        _check_commit_order(first.topic, records)
         await _check_newest(view, first.topic, rows)
+
+
+def _check_commit_order(topic: str, records: list[Record]) -> None:
+    """Check the order of a topic's matches, unless the feature level keeps nodes from merging."""
+    if all(each.index is not None for each in records):
+        indexes = [each.index for each in records]
+        expect(f"Raft indexes in a query of {topic}", indexes, sorted(indexes))
 
 
 async def _check_newest(view: View, topic: str, rows: dict[str, list[Row]]) -> None:

@@ -145,8 +145,7 @@ async def test_download_from_a_topic_is_in_commit_order(url: str, log: AsyncClie
 
     await log.drop_index("rates@1", "kind")
     tab = await visit(f"{url}/#/streams/rates?by=query&q=kind%3Da")
-    await tab.get_by_role("button", name="Download").click()
-    await tab.get_by_text("The index kind is missing in rates@1").wait_for()
+    assert [json.loads(each["value"])["n"] for each in await download(tab)] == even
 
 
 @pytest.mark.parametrize(

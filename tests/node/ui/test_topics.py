@@ -87,6 +87,23 @@ async def test_newest_record_of_a_key_is_its_last_commit(url: str, log: AsyncCli
     await shows(tab, VALUES, ["new", "old"])
 
 
+async def test_searches_are_listed_in_commit_order(url: str, log: AsyncClient, visit) -> None:
+    await log.create_stream("late", partitions=3)
+    await log.create_index("late", "key", "key")
+    values = [f"p{number}" for number in range(5)]
+    for number, value in enumerate(values):  # the timestamps descend
+        await log.produce(f"late@{number % 3}", [Record(value, "k", timestamp=10**12 - number)])
+    tab = await visit(f"{url}/#/streams")
+    for search, step in {
+        "by=index&index=key&q=k": -1,
+        "by=query&q=key%3Dk&order=asc": 1,
+        "contains=p": -1,
+        "by=time&q=2001-01-01": 1,
+    }.items():
+        await tab.goto(f"{url}/#/streams/late?{search}")
+        await shows(tab, VALUES, values[::step])
+
+
 async def test_indexes_cover_what_the_page_names(url: str, log: AsyncClient, visit) -> None:
     await fill(log, "carts")
     tab = await visit(f"{url}/#/streams/carts?show=indexes")
