@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
 
 from ..protocol.wire import decode_record_list
 from ..record import Record
 from .conditions import NoMatchAny
-from .decoding import Decoder, field_decoder, list_decoder
+from .decoding import Decoder, convert_response, field_decoder, list_decoder
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,17 +40,20 @@ class SearchPage:
     """The `cursor` argument for the next page, valid at any node; None on the last page."""
     coverage: float
     high_watermark: int
-    """First offset that the search did not examine."""
+    """First offset that the search did not examine; of a topic, in its first partition."""
     index: int
     """Raft index that the responding node had applied."""
     stream_id: str | None = None
     """The stream's id, for a condition's `stream_id`."""
     stream: str | None = None
-    """Name of the stream or partition that this page is from."""
+    """Name of the stream, topic or partition that this page is from."""
     partitions: list[str] = field(default_factory=list)
     """Names of the topic's partitions, if it has several."""
     _log_start: int = field(default=0, repr=False, compare=False)
     """Offset of the oldest retained record; earlier ones were not searched."""
+    _trimmed: dict[str, int] | None = field(default=None, repr=False, compare=False)
+    """The log start offsets of the partitions whose removed records the results may lack; None
+    unless the node has merged a topic's partitions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +71,27 @@ class QueryResult:
     """
 
 
+def _matches_from(shapes: Any) -> list[Record]:
+    """Return a page's records; those of a topic have their partition and Raft index."""
+    records = decode_record_list(shapes)
+    if not records or "stream" not in shapes[0]:
+        return records
+    origins = convert_response(list[_Origin], shapes)
+    return [
+        msgspec.structs.replace(record, stream=origin.stream, index=origin.index)
+        for record, origin in zip(records, origins, strict=True)
+    ]
+
+
+class _Origin(msgspec.Struct, gc=False):
+    stream: str
+    index: int
+
+
 index_from = Decoder(IndexInfo)
 indexes_from = field_decoder("indexes", list_decoder(index_from))
 search_page_from = Decoder(
     SearchPage,
-    renamed={"stream_id": "id", "_log_start": "log_start_offset"},
-    parts={"records": decode_record_list},
+    renamed={"stream_id": "id", "_log_start": "log_start_offset", "_trimmed": "trimmed"},
+    parts={"records": _matches_from},
 )
