@@ -238,12 +238,12 @@ class TopicRange:
 
     async def _with_own_gaps(self, page: LogPage) -> LogPage:
         """Return the page without the removals that do not concern the reader."""
-        first, gaps = stream_number(self._topic.topic_id), page.gaps
-        if gaps:  # the others are those of earlier streams with the topic's name
-            gaps = [gap for gap in gaps if stream_number(gap.stream_id) >= first]
+        first = stream_number(self._topic.topic_id)
+        # Nodes also list those of earlier streams with the name. History's have a `_detail`.
+        gaps = [gap for gap in page.gaps if gap._detail or stream_number(gap.stream_id) >= first]
         cursor = self._offset_cursor
         if gaps and cursor is not None and not await self._has_lost(cursor):
-            gaps = [gap for gap in gaps if stream_number(gap.stream_id) != first]
+            gaps = [gap for gap in gaps if gap._detail or stream_number(gap.stream_id) != first]
         if not gaps:
             self._offset_cursor = None
         if self._has_position:

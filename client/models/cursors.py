@@ -13,10 +13,9 @@ Kind: TypeAlias = Literal["stream", "partition", "topic", "descending"]
 
 _KINDS: Final = get_args(Kind)
 _NUMBER: Final = "([0-9]{1,19})"
-_TEXT: Final = re.compile(
+_TEXT: Final = (
     rf"({'|'.join(_KINDS)}):{_NUMBER}:{_NUMBER}:{_NUMBER}:{_NUMBER}"
-    r":((?:[0-9]{1,19}\.){3}[0-9]{1,19}|):([\w-]{1,64}-[0-9]{1,19})",
-    re.ASCII,
+    r":((?:[0-9]{1,19}\.){3}[0-9]{1,19}|):([\w-]{1,64}-[0-9]{1,19})"
 )
 
 
@@ -58,7 +57,7 @@ def looks_like_cursor(text: str) -> bool:
 
 def parse_cursor(name: str, text: str) -> Cursor:
     """Return the cursor in the argument `name`. Raises ValueError."""
-    found = _TEXT.fullmatch(text)
+    found = re.fullmatch(_TEXT, text, re.ASCII)
     if found is None or max(map(int, found.group(2, 3, 4, 5))) > INTEGER_MAX:
         raise ValueError(f"{name}: expected an offset or a page's cursor, got {text!r}")
     offset, index, term, began = map(int, found.group(2, 3, 4, 5))

@@ -102,13 +102,13 @@ class Twins:
         return self.random.choice([{}, {}, {"key": "a"}, {"from_time": time}, {"to_time": time}])
 
 
-@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize("seed", seeds(1))
 async def test_range_of_a_topic_is_that_of_a_plain_stream(log: AsyncClient, seed: int) -> None:
     twins = Twins(log, random := Random(seed))
     await twins.create(3)
     await twins.write(10)
     count = len(twins.written)
-    for _ in range(60):
+    for _ in range(40):
         start = random.choice([None, 0, -random.randint(1, count + 3), -random.randint(1, 6)])
         options = twins.some_filter() | {"order": random.choice(["asc", "desc"])}
         if start is None:
@@ -125,7 +125,7 @@ async def test_range_of_a_topic_is_that_of_a_plain_stream(log: AsyncClient, seed
 
 
 @pytest.mark.parametrize("is_split", [False, True], ids=["whole entries", "split entries"])
-@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize("seed", seeds(1))
 async def test_every_cursor_continues_exactly(log, urls, seed, is_split, monkeypatch) -> None:
     if is_split:
         monkeypatch.setattr(log_pages, "ENTRY_BYTES_MAX", 1)

@@ -141,6 +141,29 @@ async def test_cursor_is_accepted_only_if_both_clusters_share_it(old: Site, way:
                 await values_after(third, lost)
 
 
+@pytest.mark.parametrize("partitions", [1, 2])
+async def test_page_cursor_is_accepted_only_if_both_clusters_share_it(
+    old: Site, partitions: int
+) -> None:
+    async def cursor_after(value: str) -> str:
+        await old.client.produce("paged", value)
+        return [page.cursor async for page in old.client.read_pages("paged")][-1]
+
+    await old.client.create_stream("paged", partitions=partitions)
+    shared = await cursor_after("1")
+    await cursor_after("2")
+    await old.cute("create")
+    async with old.restored("--no-archive") as new:
+        lost = await cursor_after("lost")
+        for value in "345":  # the new log grows past the lost entry
+            await new.client.produce("paged", value)
+        found = [each.value async for each in new.client.read_iter("paged", shared)]
+        assert found == [b"2", b"3", b"4", b"5"]
+        assert (await anext(new.client.tail("paged", shared))).value == b"2"
+        with pytest.raises(SessionLost, match="only up to index"):
+            await anext(new.client.read_iter("paged", lost))
+
+
 async def test_cursor_of_a_later_term_does_not_share_an_uncommitted_log(old: Site) -> None:
     """The survivor may be a deposed leader, whose last entries the next one replaced."""
     first = await append(old.client, "1")

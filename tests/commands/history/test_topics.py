@@ -64,6 +64,34 @@ async def test_replay_covers_the_topic_and_names_its_partitions(site: Site, opti
         assert await read(replay) == before
 
 
+async def test_replay_counts_back_and_continues_at_cursors(site: Site) -> None:
+    async def values(start: int | str) -> bytes:
+        return b"".join([each.value async for each in replay.read_iter("logs", start)])
+
+    await site.log.produce("logs", [Record(b"a"), Record(b"b")], create=True)
+    early = (await site.log.read_page("logs", limit=1)).cursor
+    await site.log.alter_stream("logs", partitions=2)
+    await site.log.produce("logs@1", [Record(b"c"), Record(b"d")])
+    await site.log.produce("logs@0", b"e")
+    await site.copy()
+    await site.log.produce("logs@1", b"f")
+    await site.log.trim("logs@0", 3)
+    await site.log.trim("logs@1", 2)
+    async with AsyncHistoryClient(site.path, site.server, strict=True) as replay:
+        assert [await values(start) for start in (0, -3, -9, early)] == [
+            b"abcdef",
+            b"def",
+            b"abcdef",
+            b"bcdef",
+        ]
+        seen = 0
+        async for page in replay.read_pages("logs", page_records=1):
+            seen += len(page.records)
+            assert await values(page.cursor) == b"abcdef"[seen:]
+        async with aclosing(replay.tail("logs", -3)) as tail:
+            assert (await anext(tail)).value == b"d"
+
+
 async def test_replay_of_a_compacted_topic_filters_its_first_partition(site: Site) -> None:
     await site.log.create_stream("logs", {"cleanup.policy": "compact"}, partitions=2)
     for value in b"on", None:
