@@ -135,12 +135,15 @@ async def test_every_cursor_continues_exactly(log, urls, seed, is_split, monkeyp
     for _ in range(2):
         await twins.write(6)
         last = random.randint(1, len(twins.written))
-        for start, seen in (None, 0), (-last, len(twins.written) - last):
+        for start in None, -last:
+            count = 0 if start is None else len(twins.written) - last
             async for page in log.read_pages("topic", start, page_records=3):
-                cursors.append((seen := seen + len(page.records), page.cursor))
+                count += len(page.records)
+                cursors.append((count, page.cursor))
         if twins.partitions == 1:
             for offset in range(len(twins.written)):  # also in the middle of batches
-                cursors.append((offset + 1, (await log.read_page("topic", offset, limit=1)).cursor))
+                page = await log.read_page("topic", offset, limit=1)
+                cursors.append((offset + 1, page.cursor))
         await twins.grow()
     await twins.write(2)
     async with AsyncClient(urls) as other:
