@@ -155,6 +155,7 @@ class TailCalls(TopicReadCalls):
     ) -> Tail:
         since = to_epoch_ms("timestamp", options.timestamp)
         stream_id, min_index = options.stream_id, options.min_index
+        offset: int | None
         if isinstance(start, Cursor):
             offset, stream_id = start.offset, start.stream_id
             min_index = max(min_index, start.index)
