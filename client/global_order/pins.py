@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from ..errors import UnknownStream
 from ..models.log import LogPage, stream_number
-from ..older_nodes.stream_ids import ids_of_records
+from ..older_nodes.stream_ids import earlier_partition, ids_of_records
 
 
 def pinned_after(
@@ -24,11 +24,12 @@ def pinned_after(
     if ids.items() <= pinned.items():
         return pinned
     for name, found in ids.items():
-        if not _is_same_stream(pinned.get(name, found), found, page):
+        known = pinned.get(name) or earlier_partition(name, found, pinned)  # older nodes
+        if known is not None and not _is_same_stream(known, found, page):
             raise UnknownStream(
                 f"stream {name} was replaced: it was deleted, and then restored or created again",
                 code="stream_replaced",
-                facts={"stream": name, "stream_id": pinned[name], "id": found},
+                facts={"stream": name, "stream_id": known, "id": found},
             )
     return {**pinned, **ids}
 

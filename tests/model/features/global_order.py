@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from math import inf
 from typing import Any
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, Record, UnknownStream
 from cute_logger.common.partitions import stored_name
 
 from ..compare import View, reader
@@ -16,6 +16,7 @@ from ..contents import EPOCH_MS, SPAN_MS
 from ..model import Entry, Model, Partition, PatternGroup, expect, require, rows_of
 from ..run import DEADLINE_S, Run, eventually, flattened, listed, observer, operation
 from .groups import ending_in_a_marker
+from .streams import delete
 
 
 def _located(model: Model, what: str, records: Sequence[Record]) -> list[tuple[Partition, Entry]]:
@@ -194,6 +195,26 @@ async def consume_all_streams(run: Run) -> None:
             e.row.offset for e in filter(partition.is_certain, partition.entries) if e not in had
         ]
         require(not missed, f"the projection missed {missed} of {partition.name}")
+
+
+@operation()
+async def replace_a_followed_stream(run: Run) -> None:
+    """Recreate a topic under a tail that names it, which must end before the successor's records."""
+    topic = f"followed-{len(run.model.history)}"
+
+    async def create_and_append() -> int:
+        await run.create(topic, {"segment.bytes": 16_384}, run.random.choice([1, 2]))
+        partition = run.random.choice(run.model.topic(topic))
+        return (await run.append(partition, run.some(partition))).index
+
+    last = await create_and_append()
+    async with aclosing(run.log.tail_log_pages(topic, on_gap="skip")) as pages:
+        await anext(page async for page in pages if page.next >= last)
+        await delete(run, topic)
+        await create_and_append()
+        with suppress(UnknownStream):
+            late = await anext(page async for page in pages if page.records)
+            expect(f"records of {topic} after its recreation", late.records, [])
 
 
 @observer

@@ -152,11 +152,12 @@ async def test_deletion_of_unread_records_is_still_a_gap(log):
 
 
 @pytest.mark.parametrize("streams", ["t", "t@1"])
-async def test_records_show_the_replacement_if_a_node_sends_no_ids(log, monkeypatch, streams: str):
+async def test_first_page_may_come_from_a_node_without_ids(log, monkeypatch, streams: str):
     describe = handler.describe_page
     monkeypatch.setattr(handler, "describe_page", lambda *args: describe(*args[:2], UNSET, args[3]))
     tail = log.tail_log_pages(streams)
     assert (await anext(tail))._ids is None
+    monkeypatch.undo()
     await recreate(log, "new")
     with pytest.raises(UnknownStream, match="replaced"):
         await anext(tail)
