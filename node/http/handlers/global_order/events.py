@@ -136,7 +136,7 @@ class LogEvents(StreamingRead):
     def feed_key(self) -> Hashable:
         query, token = self._query, self.request.caller.token
         rights = None if token is None else (token.role, *token.streams)
-        return self._encode, query.streams, query.filter, rights, frozenset(self._pinned.items())
+        return self._encode, query.streams, query.filter, rights
 
     async def _send_next_page(self) -> bool:
         context = self._context
@@ -214,7 +214,7 @@ class LogEvents(StreamingRead):
         context, caller, wanted = self._context, self.request.caller, Range(position, end)
         page, ids = await read_with_gaps(context, caller, self._query, wanted)
         try:
-            # The feed's readers have the pins that this read had when it began the feed.
+            # Each reader must see a new id for itself, also if this one has left and pinned it.
             has_new_ids = position < self._pinned_at or not ids.items() <= self._pinned.items()
             if page.within is not None or page.gaps or has_new_ids:
                 return None

@@ -63,8 +63,7 @@ async def test_long_poll_returns_when_the_ids_change(node, log):
     poll = asyncio.create_task(page(node, streams="t", after=end, wait_ms=60_000))
     await node.until(lambda: node.replica.reads.order.waiters)
     await log.delete_stream("t")
-    await node.until(poll.done)
-    assert poll.result()["ids"] == {}
+    assert (await asyncio.wait_for(poll, 30))["ids"] == {}
 
 
 @pytest.mark.parametrize("on_gap", ["raise", "skip"])
