@@ -44,7 +44,7 @@ from .runner import SearchRunner
 @stream_argument
 @click.argument("index", metavar="[INDEX|NAME=VALUE]", required=False)
 @terms_argument
-@click.option("--eq", help="Records with this value, in offset order.")
+@click.option("--eq", help="Records with this value, in commit order.")
 @click.option("--ge", help="Records with this value or a larger one, in value order.")
 @click.option("--lt", help="Records with a smaller value, in value order.")
 @click.option("--prefix", help="Records with this text prefix, in value order.")
@@ -118,8 +118,7 @@ async def search(
     For the text alone, write '"5"', or 5 with --text. With --text, quotes and commas are part of
     the text.
 
-    A topic's matches are merged by timestamp; --ge, --lt and --prefix print one partition after
-    another. --after requires the name of a partition, such as orders@0.
+    On a topic, --after requires the name of a partition, such as orders@0.
     """
     output = Output(
         "json" if as_json else form, count_max, context_counts(**surrounding), is_descending
