@@ -60,15 +60,23 @@ class _Buffers:
 
 
 def split_into_rounds(
-    records: Iterable[tuple[int, StoredRecord]],
+    records: Iterable[tuple[int, StoredRecord]], trimmed: Iterable[int] = ()
 ) -> Iterator[list[PartitionBatch]]:
     """Yield the partitions' records in rounds of batches. An oversized record has its own batch.
 
     If a round is stored before the next one begins, each key and each partition keep their order.
+    The first record of each `trimmed` partition also keeps its place among all others: it shows
+    which of them a removed record may have replaced (`common/trims.py`).
     """
-    buffers = _Buffers()
+    buffers, not_begun = _Buffers(), set(trimmed)
     for partition, record in records:
         size = size_of(record)
+        if partition in not_begun:
+            not_begun.remove(partition)
+            if buffers.batches:
+                yield buffers.take(*buffers.batches)
+            yield [PartitionBatch(partition, [record], size)]
+            continue
         if (holder := buffers.keys.other_holder(record.key, partition)) is not None:
             yield buffers.take(holder)
         if not buffers.has_room(partition, size):

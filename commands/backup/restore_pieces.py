@@ -78,7 +78,9 @@ class PieceMaker:
         merged = in_commit_order(
             {number: self._records(number, end) for number, end in enumerate(staged_ends)}
         )
-        for batches in split_into_rounds((number, record) for number, _, record in merged):
+        records = ((number, record) for number, _, record in merged)
+        trimmed = [number for number, each in enumerate(self._saved.partitions) if each.start]
+        for batches in split_into_rounds(records, trimmed if len(encoders) > 1 else ()):
             for batch in batches:
                 yield from encoders[batch.partition].encode(batch.records)
         for encoder, partition in zip(encoders, self._saved.partitions, strict=True):

@@ -48,6 +48,7 @@ LOADS = {
         "benchmarks.loads.volume", "--records 60000 --keys 100 --segment 1MiB --quiet-s 1"
     ),
     "many-keys": Load("benchmarks.loads.many_keys", "--keys 20000 --quiet-s 1"),
+    "table": Load("benchmarks.loads.table", "--keys 5000 --rounds 1"),
     "order": Load("benchmarks.loads.order", "--records 20000 --rounds 1 --places 10 --readers 20"),
     "library": Load("benchmarks.loads.library", "--records 2000 --calls 20 --rounds 1 --write 0"),
     "millions": Load("benchmarks.loads.millions", "--records 20000 --restarts 1 --reads 100"),

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger import Client, ConditionFailed, NoMatch, Record, TxAppend, TxCommit
+from cute_logger import Client, ConditionFailed, InvalidRequest, NoMatch, Record, TxAppend, TxCommit
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.command import cute_here
@@ -41,6 +41,21 @@ def test_client_uses_a_topic(url: str) -> None:
     command = [sys.executable, "-P", str(program), url]
     done = subprocess.run(command, capture_output=True, check=False)
     assert done.returncode == 0, done.stderr.decode()
+
+
+def test_table_is_refused_with_the_level(log: Client) -> None:
+    log.create_stream("t")
+    with pytest.raises(InvalidRequest, match="feature level 11"), log.table("t"):
+        pass
+
+
+async def test_current_values_of_a_trimmed_topic_are_read(log: Client, url: str) -> None:
+    log.create_stream("t", partitions=2)
+    log.produce("t@1", "removed", key="a")
+    log.produce("t@0", "kept", key="b")
+    log.trim("t@1", 1)
+    done = await cute_here("read", "t", "--current", CUTE_SERVER=url)
+    assert (done.code, done.stdout) == (0, b"kept\n")
 
 
 async def test_commands_use_and_restore_a_topic(url: str, tmp_path: Path) -> None:

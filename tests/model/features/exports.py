@@ -6,7 +6,9 @@ import base64
 import csv
 import io
 import json
+from collections.abc import Mapping
 
+from cute_logger.common.partitioners import PARTITIONERS, partition_of
 from support.command import cute_here
 
 from ..compare import View, reader
@@ -75,6 +77,11 @@ async def current_values(view: View) -> None:
         printed[entry.row.key] = entry
     writes = [entry.write for entry in printed.values()]
     expect(f"current values of {topic}: order of writes", writes, sorted(writes))
+    check_current(partitions, printed)
+
+
+def check_current(partitions: list[Partition], found: Mapping[bytes | None, Entry]) -> None:
+    """Check the records that a reader takes for the current ones of a topic's keys."""
     placed = [(entry, partition) for partition in partitions for entry in partition.entries]
     placed.sort(key=lambda each: each[0].write)
     for partition in partitions:
@@ -86,7 +93,16 @@ async def current_values(view: View) -> None:
         is_tied = sum((key, entry.write, each) in last_writes for each in partitions) > 1
         if key is not None and partition.is_certain(entry) and not is_tied:
             expected = None if entry.row.value is None else entry
-            expect(f"current value of {key!r} in {topic}", printed.get(key), expected)
+            if key in found or not may_be_in_doubt(partitions, partition, key):
+                expect(f"current value of {key!r} in {partition.topic}", found.get(key), expected)
+
+
+def may_be_in_doubt(partitions: list[Partition], holder: Partition, key: bytes) -> bool:
+    """Return whether the key may belong to another partition, which may have lost records."""
+    setting = holder.config.get("partitioner")
+    hashes = [setting] if setting else PARTITIONERS
+    owners = (partitions[partition_of(key, len(partitions), each)] for each in hashes)
+    return any(each is not holder and max(each.start, each.may_start) for each in owners)
 
 
 @reader

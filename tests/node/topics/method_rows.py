@@ -63,6 +63,9 @@ class Method:
             async with result as producer:
                 for key in ALL_KEYS:
                     await producer.send("v", key=key)
+        elif self.name == "table":
+            async with result as table:
+                items = [*table.values()]
         elif self.name == "work":
             async with result as jobs:
                 async for job in jobs:
@@ -87,6 +90,9 @@ class Method:
             with result as producer:
                 for key in ALL_KEYS:
                     producer.send("v", key=key)
+        elif self.name == "table":
+            with result as table:
+                items = [*table.values()]
         elif self.name == "work":
             with result as jobs:
                 for job in jobs:
@@ -261,6 +267,7 @@ METHODS: Table = {
     "search_pages": [reads("search_pages", "by-key", prefix="k")],
     "stream": [Row(call("stream", "NAME"), rows.ALL_PARTITIONS, rows.NOTHING)],
     "streams": [Row(call("streams", "NAME"), rows.ALL_LISTED, rows.ONE_LISTED)],
+    "table": [reads("table")],
     "tail": [follows("tail", start="-1h"), reads_one_partition("tail", 0)],
     "tail_log": [follows("tail_log", after=0)],
     "tail_log_pages": [follows("tail_log_pages", after=0)],

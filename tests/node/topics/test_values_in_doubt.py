@@ -141,6 +141,18 @@ async def test_restore_keeps_the_doubt(log, shell, outcome, tmp_path, kept: int)
     assert await outcome() == b"newest"
 
 
+async def test_restore_keeps_the_place_of_a_partitions_first_record(
+    log, shell, outcome, tmp_path
+) -> None:
+    await log.create_stream("t", partitions=2)
+    await log.produce("t@0", "first", key="other")
+    await log.produce("t@1", [Record("removed", OTHER), Record("kept", OTHER)])
+    await log.produce("t@0", "misplaced", key=KEY)
+    await log.trim("t@1", 1)
+    await restore(shell, tmp_path / "backups")
+    assert await outcome() == b"misplaced"
+
+
 async def test_compaction_is_no_loss(start_node) -> None:
     node = await start_node(compaction_period=100)
     async with AsyncClient([node.config.http_url]) as log:
