@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
@@ -16,17 +16,17 @@ from cute_logger.client.api.terms import TypedTerm
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.internal import no_record_has_field
 from cute_logger.client.models.indexes import SearchPage
+from cute_logger.client.older_nodes.searches import merged_pages
+from cute_logger.common.partitions import topic_of
 from cute_logger.common.where import Comparison, FieldTerm, Groups, TermLiteral, source_named
 
-from ....reading.merge import merge_by_time
 from ....reading.pages import Filters, Found
 from ....reading.position import Position
-from ....reading.ranges import partitions_of
 from ...shared.connect import is_pattern
 from ...shared.output import escape_controls
 from ..filters import build_filters, explain_no_match, warn_of_scanned
 from ..global_order import read_global_order
-from ..read import Output, print_read_note
+from ..read import Output
 from .plan import FieldQuery, IndexQuery, IndexRange, Plan, SearchOptions
 from .query_text import describe_query, keeps_spelling, term_values
 
@@ -65,12 +65,6 @@ class SearchRunner:
             **self.options.filters,
         }
 
-    async def _partition_labels(self) -> list[str | None]:
-        """Return the names of the partitions to merge; [None] to search the stream by its name."""
-        if self.options.after is not None and self.options.after >= 0:
-            return [None]  # which a topic refuses
-        return [label for _, label in await partitions_of(self.client, self.stream)]
-
     async def _scan_pattern(self, groups: Groups | None) -> None:
         warn_of_scanned(groups)
         where = build_filters(groups, None, None, None, ignore_case=False)
@@ -87,13 +81,11 @@ class SearchRunner:
             await explain_no_match(self.client, self.stream, groups, filters)
 
     async def _query(self, groups: Groups | None) -> None:
-        labels = await self._partition_labels()
         options = self._page_options() | self.options.bounds()
-        await _search_by_query(self.client, self.stream, labels, groups, self.output, options)
+        await _search_by_query(self.client, self.stream, groups, self.output, options)
 
     async def _search_index(self, index: str) -> None:
         options = self.options
-        labels = await self._partition_labels()
         is_quoted = options.is_text and (await self._source_of(index)).startswith("value:")
         term = _quote_term if is_quoted else TypedTerm
         pages = partial(
@@ -106,9 +98,9 @@ class SearchRunner:
             prefix=options.prefix,
             **self._page_options(),
         )
-        found = _find_matches(
-            pages, labels, is_by_time=options.eq is not None, is_reverse=self.output.is_reverse
-        )
+        is_reverse = self.output.is_reverse
+        is_by_value = options.eq is None
+        found = _records_of(pages() if is_by_value else merged_pages(pages, is_reverse=is_reverse))
         count = await self.output.print(self.client, self.stream, found)
         if self.output.count_max != 0 and not count:
             await self._explain_index_terms(index)
@@ -134,7 +126,11 @@ async def _is_scanned(client: AsyncClient, stream: str, groups: Groups | None) -
     if not is_pattern(stream):
         return False
     first = next((each.name for each in await client.streams(stream)), None)
-    indexes = {} if first is None else {each.name: each.on for each in await client.indexes(first)}
+    indexes = (
+        {}
+        if first is None
+        else {each.name: each.on for each in await client.indexes(topic_of(first))}
+    )
     return not _uses_indexes(groups, indexes)
 
 
@@ -149,22 +145,10 @@ def _uses_indexes(groups: Groups | None, indexes: Mapping[str, str]) -> bool:
     )
 
 
-async def _find_matches(
-    pages_of: Callable[..., AsyncGenerator[SearchPage]],
-    labels: list[str | None],
-    *,
-    is_by_time: bool,
-    is_reverse: bool,
-) -> Found:
-    """Yield the matches in the partitions `labels`, merged by timestamp if `is_by_time`."""
-    if labels != [None] and is_by_time:
-        partitions = {label: pages_of(partition=number) for number, label in enumerate(labels)}
-        async for part in merge_by_time(partitions, print_read_note, is_reverse=is_reverse):
-            yield part
-        return
-    async with aclosing(pages_of()) as pages:
+async def _records_of(pages: AsyncGenerator[SearchPage]) -> Found:
+    async with aclosing(pages):
         async for page in pages:
-            yield page.stream if page.partitions else None, page.records
+            yield page.records
 
 
 def _print_note(text: str) -> None:
@@ -183,7 +167,6 @@ def _filter_suffix(options: Filters) -> str:
 async def _search_by_query(
     client: AsyncClient,
     stream: str,
-    labels: list[str | None],
     groups: Groups | None,
     output: Output,
     options: dict[str, Any],
@@ -203,7 +186,7 @@ async def _search_by_query(
         warn_of_scanned(groups, [name for name, on in sources.items() if on in indexes.values()])
         where = build_filters(groups, None, None, None, ignore_case=False)
         pages = partial(client.query_pages, stream, [], **options, **where)
-    found = _find_matches(pages, labels, is_by_time=True, is_reverse=output.is_reverse)
+    found = _records_of(merged_pages(pages, is_reverse=output.is_reverse))
     count = await output.print(client, stream, found)
     if output.count_max != 0 and not count:
         is_bounded = any(options[name] is not None for name in ("after", "from_time", "to_time"))
