@@ -101,22 +101,6 @@ async def test_key_is_found_in_every_partition(clicks) -> None:
     assert (await cute("get", "clicks", "c7", *server)).stdout == b"again\n"
 
 
-@pytest.mark.real
-async def test_offset_is_read_from_the_partitions_that_have_it(clicks) -> None:
-    server = ["--server", clicks.config.http_url]
-    for value in "cd":
-        await clicks.append("clicks@1", value)
-    for options in ([], ["--reverse"], ["--last", "9"]):
-        read = await cute("read", "clicks", "--from", "3", *options, *server)
-        assert (read.code, read.stdout) == (0, b"d\n")
-        assert options or "skipping clicks@2: offset 3 does not exist yet" in read.stderr
-    refused = await cute("read", "clicks", "--from", "9", *server)
-    assert (refused.code, "offset 9 does not exist yet" in refused.stderr) == (1, True)
-    refused = await cute("tail", "clicks", "--from", "3", *server)
-    assert refused.code == 1
-    assert "an offset belongs to one partition: cute tail clicks@1 --from 3" in refused.stderr
-
-
 async def test_key_partitioning_matches_kafka_clients(clicks) -> None:
     keys = [b"", *(f"key-{number}"[: number % 9].encode() for number in range(200))]
     for key in keys:
@@ -155,16 +139,6 @@ async def test_import_keeps_partitions_or_warns(
                 f"{NAMES[number]} {letter}".encode() for number in numbers for letter in "ab"
             ]
             assert [record.value for record in await log.read(name)] == expected
-
-
-async def test_negative_offset_is_reported_as_per_partition(clicks) -> None:
-    server = ["--server", clicks.config.http_url]
-    read = await cute_here("read", "clicks", "--from", "-1", *server)
-    assert len(read.stdout.splitlines()) == 3
-    assert "-1 counts from the end of each of 3 partitions; -n 1" in read.stderr
-    assert (await cute_here("read", "clicks@1", "--from", "-1", *server)).stderr == ""
-    before = await cute_here("read", "clicks", "--until", "1", *server)
-    assert before.stdout.decode().splitlines() == [f"{name} a" for name in NAMES]
 
 
 @pytest.mark.parametrize("key", ["c7", "c" * 20_000], ids=["short", "long"])

@@ -19,8 +19,9 @@ PLAIN, TOPIC = "plain", "topic"
 FIRST_MS = 1_700_000_000_000
 _SECONDS = 50
 _POSITION = re.compile(
-    rb'("stream": "topic@\d+", )?"offset": \d+, |^(topic@\d+,)?\d+,|^stream,', re.M
+    rb'("stream": "topic@\d+", )?"offset": \d+, |^("?topic@\d+"?,)?\d+,|^"?stream"?,', re.M
 )
+_NOTED_POSITION = re.compile(r"offset \d+( of topic@\d+)?")
 
 
 class Twins:
@@ -98,7 +99,7 @@ async def check_read(url: str, words: str) -> list[bytes]:
     topic = await cute_here("read", TOPIC, *words.split(), "--server", url)
     assert (plain.code, topic.code) == (0, 0), (words, plain.stderr, topic.stderr)
     assert without_positions(topic.stdout) == without_positions(plain.stdout), words
-    assert topic.stderr == plain.stderr, words
+    assert _NOTED_POSITION.sub("", topic.stderr) == _NOTED_POSITION.sub("", plain.stderr), words
     return without_positions(topic.stdout)
 
 

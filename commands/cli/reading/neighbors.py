@@ -232,8 +232,11 @@ class NeighborReader:
 
 
 def warn_of_removed(match: Record) -> None:
-    where = "" if match.stream is None else f" of {match.stream}"
-    click.echo(f"cute: the records around offset {match.offset}{where} were removed", err=True)
+    click.echo(f"cute: the records around {position_text(match)} were removed", err=True)
+
+
+def position_text(record: Record) -> str:
+    return f"offset {record.offset}" + ("" if record.stream is None else f" of {record.stream}")
 
 
 def offset_of(record: Record) -> int:

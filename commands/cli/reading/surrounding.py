@@ -16,7 +16,7 @@ from ....client.record import Record
 from ....common.partitions import EVERY_PARTITION, is_partition, public_name, topic_of
 from ....common.where import FieldTerm, TermLiteral, parse_where, source_named
 from ...reading.pages import Found
-from .neighbors import NeighborReader, Source, offset_of
+from .neighbors import NeighborReader, Source, offset_of, position_text
 from .topic_neighbors import TopicNeighborReader
 
 RECORDS_MAX: Final = 5000
@@ -169,7 +169,7 @@ class ContextReader:
             else:
                 return where
         if self._shown.keys().isdisjoint([Source(stream, None), Source(topic_of(stream), None)]):
-            click.echo(f"cute: offset {match.offset} {why}, so --same is ignored there", err=True)
+            click.echo(f"cute: {position_text(match)} {why}, so --same is ignored there", err=True)
         return None
 
 

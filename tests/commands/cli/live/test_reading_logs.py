@@ -18,8 +18,9 @@ import pytest
 from cute_logger.client import AsyncClient, Gap, Record, UnknownStream
 from cute_logger.client.errors import ClusterUnreachable
 from cute_logger.commands.cli.reading.line_format import as_lines
-from cute_logger.commands.reading.ranges import Range
-from cute_logger.commands.reading.tail import tail_pages
+from cute_logger.commands.reading.follow import FollowPlan
+from cute_logger.commands.reading.pages import Found
+from cute_logger.commands.reading.position import Position
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.testing.cluster import CUTE
 from support.command import Finished, cute, cute_here, start_cute
@@ -319,32 +320,41 @@ async def test_read_from_a_time_does_not_continue_in_another_stream(shell, monke
     assert "deleted" in done.stderr
 
 
+def tail_since(log: AsyncClient, since: int, read=None) -> Found:
+    following = FollowPlan(read or log.read_pages, False, {}, print)
+    return following.records(log, "logs", Position(timestamp=since))
+
+
 async def test_tail_from_a_time_does_not_continue_in_another_stream(shell: Shell) -> None:
-    pages = tail_pages(shell.log, Range("logs", 0, COUNT), shell.first_ms, {}, "raise")
-    assert len((await anext(pages)).records) == COUNT
+    found = tail_since(shell.log, shell.first_ms)
+    assert len(await anext(found)) == COUNT
     await recreate(shell.log, "logs", [line(n, shell.first_ms) for n in range(COUNT + 1)])
     with pytest.raises(UnknownStream):
-        await anext(pages)
+        await anext(found)
 
 
-async def test_tail_from_a_time_outlasts_an_outage_and_reports_a_gap(shell, monkeypatch) -> None:
-    await shell.log.produce("logs", [line(-1, NOON), line(-2, NOON)])
-    part, since = Range("logs", 0, COUNT + 1), shell.first_ms + 5000 * (COUNT - 1)
-    read_page = AsyncClient._page
+async def test_tail_from_a_time_outlasts_an_outage_and_reports_a_gap(shell: Shell) -> None:
+    log = shell.log
+    await log.produce("logs", line(-1, NOON))
 
-    async def fails_once(*_, **__):
-        monkeypatch.setattr(AsyncClient, "_page", read_page)
+    async def fails(*_, **__):
+        await log.produce("logs", line(-2, NOON))
         raise ClusterUnreachable("no node responds")
+        yield
 
-    monkeypatch.setattr(AsyncClient, "_page", fails_once)
     numbers = []
-    async with aclosing(tail_pages(shell.log, part, since, {}, "raise")) as pages:
+    async with aclosing(tail_since(log, shell.first_ms + 5000 * (COUNT - 1), fails)) as found:
         while len(numbers) < 2:
-            numbers += [each.json()["n"] for each in (await anext(pages)).records]
+            numbers += [each.json()["n"] for each in await anext(found)]
     assert numbers == [COUNT - 1, -2]
-    await shell.log.trim("logs", 5)
+
+    async def after_a_trim(*args, **options):
+        await log.trim("logs", 5)
+        async for page in log.read_pages(*args, **options):
+            yield page
+
     with pytest.raises(Gap):
-        await anext(tail_pages(shell.log, part, since, {}, "raise"))
+        await anext(tail_since(log, shell.first_ms, after_a_trim))
 
 
 @pytest.mark.real

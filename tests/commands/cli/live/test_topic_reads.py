@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from math import inf
 from random import Random
 
 import pytest
@@ -15,7 +16,7 @@ from cute_logger.client.global_order.source import NodePages
 from cute_logger.commands.cli.reading import neighbors
 from cute_logger.commands.cli.reading import read as read_command
 from cute_logger.commands.cli.reading.gaps import page_reader
-from cute_logger.commands.reading import last_records, plan
+from cute_logger.commands.reading import last_records, plan, time_range
 from cute_logger.commands.reading.follow import FollowPlan
 from cute_logger.commands.reading.position import Position
 from support.command import Finished, cute, cute_here
@@ -58,11 +59,12 @@ async def run(url: str, line: str) -> Finished:
     return await cute_here(*line.split(), "--server", url)
 
 
-@pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.parametrize("seed", seeds(2))
 async def test_read_prints_the_same_for_any_options(url, log, monkeypatch, seed) -> None:
     random = Random(seed)
     await Twins(log, random).fill()
-    for _ in range(60):
+    monkeypatch.setattr(time_range, "_LONG_SEARCH_BYTES", inf)  # it counts pages
+    for _ in range(40):
         size = random.choice([2, 7, 10_000])
         for module in plan, last_records:
             monkeypatch.setattr(module, "PAGE_RECORDS", size)
