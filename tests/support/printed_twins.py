@@ -51,7 +51,7 @@ class Twins:
         numbers = random.sample(range(self.partitions), random.randint(1, min(3, self.partitions)))
         batches = [[self._record() for _ in range(random.randint(1, 5))] for _ in numbers]
         names = [partition_name(TOPIC, number) for number in numbers]
-        await self.log.transact([*map(TxAppend, names, batches)])
+        await self.log.transact([*map(TxAppend, names, batches, strict=True)])
         await self.log.produce(PLAIN, [record for batch in batches for record in batch])
 
     def _record(self) -> Record:
