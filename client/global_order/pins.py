@@ -6,14 +6,16 @@ stream. So a reader keeps the id with which it first saw each name, and ends whe
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from ..errors import UnknownStream
 from ..models.log import LogPage, stream_number
-from ..older_nodes.stream_ids import ids_of_records
+from ..older_nodes.stream_ids import earlier_partition, ids_of_records
 
 
-def pinned_after(page: LogPage, streams: str, pinned: Mapping[str, str]) -> Mapping[str, str]:
+def pinned_after(
+    page: LogPage, streams: str | Sequence[str], pinned: Mapping[str, str]
+) -> Mapping[str, str]:
     """Return the ids that a reader of `streams` has pinned once it has `page`.
 
     Raises UnknownStream if a name has another id now.
@@ -22,19 +24,14 @@ def pinned_after(page: LogPage, streams: str, pinned: Mapping[str, str]) -> Mapp
     if ids.items() <= pinned.items():
         return pinned
     for name, found in ids.items():
-        if not _is_same_stream(pinned.get(name, found), found, page):
+        known = pinned.get(name) or earlier_partition(name, found, pinned)  # older nodes
+        if known is not None and not _is_same_stream(known, found, page):
             raise UnknownStream(
                 f"stream {name} was replaced: it was deleted, and then restored or created again",
                 code="stream_replaced",
-                facts={"stream": name, "stream_id": pinned[name], "id": found},
+                facts={"stream": name, "stream_id": known, "id": found},
             )
     return {**pinned, **ids}
-
-
-def check_exists(page: LogPage, stream: str) -> None:
-    """Raise UnknownStream if a page of the one name `stream` has found no such stream."""
-    if not page.streams:
-        raise UnknownStream(f"stream {stream} does not exist", facts={"stream": stream})
 
 
 def _is_same_stream(pinned: str, found: str, page: LogPage) -> bool:
