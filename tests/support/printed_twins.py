@@ -19,8 +19,9 @@ PLAIN, TOPIC = "plain", "topic"
 FIRST_MS = 1_700_000_000_000
 _SECONDS = 50
 _POSITION = re.compile(
-    rb'("stream": "topic@\d+", )?"offset": \d+, |^(topic@\d+,)?\d+,|^stream,', re.M
+    rb'("stream": "topic@\d+", )?"offset": \d+, |^("?topic@\d+"?,)?\d+,|^"?stream"?,', re.M
 )
+_NOTED_POSITION = re.compile(r"offset \d+( of topic@\d+)?")
 
 
 class Twins:
@@ -50,7 +51,7 @@ class Twins:
         numbers = random.sample(range(self.partitions), random.randint(1, min(3, self.partitions)))
         batches = [[self._record() for _ in range(random.randint(1, 5))] for _ in numbers]
         names = [partition_name(TOPIC, number) for number in numbers]
-        await self.log.transact([*map(TxAppend, names, batches)])
+        await self.log.transact([*map(TxAppend, names, batches, strict=True)])
         await self.log.produce(PLAIN, [record for batch in batches for record in batch])
 
     def _record(self) -> Record:
@@ -98,7 +99,7 @@ async def check_read(url: str, words: str) -> list[bytes]:
     topic = await cute_here("read", TOPIC, *words.split(), "--server", url)
     assert (plain.code, topic.code) == (0, 0), (words, plain.stderr, topic.stderr)
     assert without_positions(topic.stdout) == without_positions(plain.stdout), words
-    assert topic.stderr == plain.stderr, words
+    assert _NOTED_POSITION.sub("", topic.stderr) == _NOTED_POSITION.sub("", plain.stderr), words
     return without_positions(topic.stdout)
 
 
