@@ -139,7 +139,7 @@ async def compare_all(
     for node in RELEASED, NEW:
         reply = await readers.page(node, Read("empty", [("consistency", "linearizable")]))
         assert reply.facts["why"] == "end_of_log"
-    ends = {info.name: info.high_watermark for info in await log.streams()}
+    ends = {stored_name(info.name): info.high_watermark for info in await log.streams()}
     names = *WRITTEN, "empty", "topic", "topic@0", "topic@1", "missing"
     ends = {name: ends.get(stored_name(name), 0) for name in names}
     for ask, draw, count in (

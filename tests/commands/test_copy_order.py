@@ -254,7 +254,7 @@ async def test_longer_lines_find_an_import_that_was_compacted(shell: Shell, monk
     await shell.cute("import", "old", stdin=jsonl(*records))
     await compact(shell, "old", 1)
     await shell.cute("import", "old", stdin=jsonl(*records, index=7))
-    assert (await shell.log.stream("old")).high_watermark == 10
+    assert (await shell.log.stream("old@0")).high_watermark == 10
 
 
 async def test_shorter_input_is_not_taken_for_an_import_that_was_compacted(shell: Shell) -> None:

@@ -63,8 +63,10 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
     """Return the node's reported contents, without the system streams."""
     streams = [each for each in await client.streams() if not each.name.startswith("_")]
     return await level_8.facts(client) | {
-        "settings": {each.name: stored_settings(each.config) for each in streams},
-        "records": {each.name: await records_of(client, each.name) for each in streams},
+        "settings": {stored_name(each.name): stored_settings(each.config) for each in streams},
+        "records": {
+            stored_name(each.name): await records_of(client, each.name) for each in streams
+        },
         "groups": {
             group.name: [[stored_name(each.stream), each.offset] for each in group.streams]
             for group in await client.groups()

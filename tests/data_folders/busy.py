@@ -74,7 +74,11 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
     return {
         "state": newest,
         "streams": {
-            info.name: [stored_settings(info.config), info.log_start_offset, info.high_watermark]
+            stored_name(info.name): [
+                stored_settings(info.config),
+                info.log_start_offset,
+                info.high_watermark,
+            ]
             for info in await client.streams()
         },
         "records": {

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger import AsyncClient, StreamExists
+from cute_logger.common.partitions import topic_of
 from cute_logger.replication import levels
 from support.command import cute_here
 
@@ -98,7 +99,7 @@ async def test_first_programs_start_after_each_routine_operation(
     async with leading(config) as node, AsyncClient() as log:
         await node.until(lambda: node.replica._engine.machine.feature_level == levels.NEWEST_LEVEL)
         await asyncio.to_thread(start_all, node)
-        topics = [each for each in await log.streams() if not re.search("^_|@", each.name)]
+        topics = [await log.stream(topic_of(each.name)) for each in await log.streams("*@0")]
         mutable = [each.name for each in topics if not each.config["immutable"]]
 
         for each in topics:
@@ -133,7 +134,7 @@ async def test_first_programs_start_after_each_routine_operation(
         leading(replace(config, data=str(tmp_path / "restored"))) as node,
         AsyncClient() as log,
     ):
-        assert {*mutable} <= {each.name for each in await log.streams()}
+        assert {*mutable} <= {topic_of(each.name) for each in await log.streams()}
         await asyncio.to_thread(start_all, node)
 
         await log.alter_stream(PLAIN, partitions=2)

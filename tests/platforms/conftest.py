@@ -14,6 +14,7 @@ from collections.abc import Iterator
 import pytest
 
 from cute_logger import Client
+from cute_logger.common.partitions import topic_of
 from support.systems import CUTE, MACOS, WINDOWS, System
 
 
@@ -39,9 +40,8 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 def log(servers: str) -> Iterator[Client]:
     with Client(servers.split(",")) as client:
         yield client
-        for stream in client.streams():
-            if not stream.name.startswith("_"):
-                client.delete_stream(stream.name)
+        for name in sorted({topic_of(each.name) for each in client.streams("*")}):
+            client.delete_stream(name)
 
 
 @pytest.fixture(params=[MACOS, WINDOWS])

@@ -30,7 +30,7 @@ from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate
 
 from cute_logger.client import AsyncClient, GroupInfo, Record
-from cute_logger.common.partitions import stored_name
+from cute_logger.common.partitions import stored_name, topic_of
 from cute_logger.common.patterns import Patterns
 from cute_logger.testing.cluster import ProcessCluster
 
@@ -76,7 +76,7 @@ class Workload:
         """Read everything, without using the counts that previews rely on."""
         indexes: dict[Place, int] = {}
         newest: dict[tuple[str, bytes], Place] = {}
-        streams = {each.name: each for each in await self.log.streams("shop-*")}
+        streams = {stored_name(each.name): each for each in await self.log.streams("shop-*")}
         page = await self.log.read_log_page("shop-*", limit=1000, consistency="linearizable")
         assert not page.more
         for record in page.records:
@@ -218,9 +218,8 @@ async def workload(
 ) -> AsyncIterator[Workload]:
     """The shared cluster, emptied and filled again."""
     async with AsyncClient(mixed_cluster.urls, read_from="leader") as log:
-        for stream in await log.streams("shop-*"):
-            if "@" not in stream.name:
-                await log.delete_stream(stream.name)
+        for name in sorted({topic_of(each.name) for each in await log.streams("shop-*")}):
+            await log.delete_stream(name)
         for group in await log.groups():
             await log.delete_group(group.name)
         workload = Workload(log, ",".join(mixed_cluster.urls), Random(seed))

@@ -35,7 +35,7 @@ def wait_for(log: Client, stream: str, count: int, deadline_s: float = DEADLINE_
     def has_enough() -> bool:
         time.sleep(0.2)
         with suppress(UnknownStream):
-            return log.stream(stream).high_watermark >= count
+            return log.stream(stream).records >= count
         return False
 
     until_blocking(has_enough, deadline_s)

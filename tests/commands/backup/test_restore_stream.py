@@ -101,7 +101,7 @@ async def test_deleted_stream_is_restored_and_its_groups_resume(
     await client.commit_offset("billing", "orders@0", 7)
     assert (await backup("restore-stream", "orders"))["records"] == 7
     assert await client.committed_offset("billing", "orders@0") == 7
-    assert (await client.stream("orders")).high_watermark == 8
+    assert (await client.stream("orders@0")).high_watermark == 8
 
 
 async def test_retry_from_before_the_deletion_gets_its_receipt(client: AsyncClient, backup) -> None:
@@ -347,7 +347,7 @@ async def test_restore_distinguishes_streams_with_the_same_name(
     told = await backup("restore-stream", "orders", code=2)
     choices = re.findall(r"--until (\S+)  (\d+) records", told)
     assert [count for _, count in choices] == ["1", "3", "5"]
-    assert "orders" not in [each.name for each in await client.streams()]
+    assert not await client.streams("orders")
     assert (await backup("restore-stream", "orders", "--until", choices[2][0]))["records"] == 5
 
 
@@ -400,7 +400,7 @@ async def test_finished_restore_reports_groups_without_moving_them(
     await backup("restore-stream", "orders")
     assert await client.committed_offset("table", "orders@0") == 2
     await client.commit_offset(
-        "table", "orders@0", (await client.stream("orders")).log_start_offset
+        "table", "orders@0", (await client.stream("orders@0")).log_start_offset
     )
     await client.commit_offset("billing", "orders@0", 3)
     for name in ("orders@0", "orders@1"):

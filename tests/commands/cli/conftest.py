@@ -10,6 +10,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Client
 from cute_logger.commands.admin import calls
+from cute_logger.common.partitions import topic_of
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import Finished, cute_here
 from support.patience import relax
@@ -44,9 +45,8 @@ def url(real_node: ProcessCluster) -> Iterator[str]:
     """The URL of a real node without streams, shared by all tests."""
     yield real_node.urls[0]
     with Client(real_node.urls) as log:
-        for stream in log.streams():
-            if "@" not in stream.name:
-                log.delete_stream(stream.name)
+        for name in sorted({topic_of(each.name) for each in log.streams()}):
+            log.delete_stream(name)
         for group in log.groups():
             log.delete_group(group.name)
 

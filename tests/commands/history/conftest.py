@@ -51,7 +51,7 @@ class Site:
         await self.log.produce(public_name(stream), records, create=True)
 
     async def start(self) -> int:
-        return (await self.log.stream("logs")).log_start_offset
+        return (await self.log.stream("logs@0")).log_start_offset
 
     def rows(self, stream: str = "logs") -> list[tuple[int, int, str]]:
         """Return each record's generation, offset and value, as readers of the folder see them."""

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from cute_logger.client import StreamExists
+from cute_logger.common.partitions import topic_of
 from support.archives import until_archived
 from support.command import cute
 
@@ -86,7 +87,7 @@ async def _restore(
     run.note(done.stderr[:200] * (not is_exact))
     await asyncio.sleep(2 * LAG_MS / 1000)  # retention has run by then
     await run.applied_index()
-    there = {each.name for each in await run.log.streams()}
+    there = {topic_of(each.name) for each in await run.log.streams()}
     for topic, sources in sorted(expected.items()):
         require(topic in there or not is_exact, f"{topic} was not restored")
         if topic not in there:

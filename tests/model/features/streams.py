@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -132,7 +132,7 @@ async def delete_when_idle(run: Run) -> None:
 
     async def is_gone() -> None:
         await run.applied_index()
-        require(topic not in [each.name for each in await run.log.streams()], f"{topic} remains")
+        require(not await run.log.streams(topic), f"{topic} remains")
 
     await eventually(is_gone)
     await delete(run, topic)
@@ -175,18 +175,30 @@ def _check_removals(view: View) -> None:
 @reader
 async def stream_list(view: View) -> None:
     found = {each.name: each for each in await view.log.streams() if each.name[0] != "_"}
-    expect("streams", sorted(found), sorted(partition.stored for partition in view.kept))
+    expect("streams", sorted(found), sorted(partition.name for partition in view.kept))
     matching = [name for name in found if name.partition("@")[0] == "stock" or name[0] == "o"]
     listed = await view.log.streams("o*,stock")
     expect("streams by pattern", [each.name for each in listed], matching)
     for partition, start in view.starts.items():
-        info = found[partition.stored]
+        info = found[partition.name]
         got = (info.log_start_offset, info.high_watermark)
         expect(f"bounds of {partition.name}", got, (start, partition.end))
         got = {name: str(info.config[name]) for name in partition.config}
         expect(
             f"settings of {partition.name}", got, {k: str(v) for k, v in partition.config.items()}
         )
+
+
+@reader
+async def descriptions(view: View) -> None:
+    records = Counter[str]()
+    for partition, start in view.starts.items():
+        records[partition.topic] += partition.end - start
+        if partition.number == 0:
+            info = await view.log.stream(f"{partition.topic}@0")
+            expect("the first partition's name", info.name, partition.name)
+    for topic, count in records.items():
+        expect(f"records of {topic}", (await view.log.stream(topic)).records, count)
 
 
 @reader

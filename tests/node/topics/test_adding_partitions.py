@@ -254,7 +254,7 @@ async def test_partition_gets_no_partitions_of_its_own(node, log) -> None:
         ]
         response = await end.ask("CreatePartitions", topics=topics, timeout_ms=60_000)
     assert [each["error"] for each in response["topics"]] == [INVALID_REQUEST, INVALID_PARTITIONS]
-    assert await names(log) == ["orders", *THREE[1:]]
+    assert await names(log) == THREE
 
 
 @pytest.mark.parametrize("body", [{"partitions": 3}, {"config": {"retention.records": 7}}])

@@ -34,7 +34,7 @@ async def test_plain_export_gets_advice_for_the_shell(node: Any, caplog) -> None
     async with AsyncClient(url) as log:
         await log.create_stream("topic", partitions=3)
         done = await cute_here("import", "topic", "--server", url, stdin=lines())
-        assert (await log.stream("topic")).high_watermark == 26
+        assert (await log.stream("topic@0")).high_watermark == 26
     assert (done.code, done.stdout) == (0, b"imported 26 records\n")
     assert ("keys go to topic@0" in done.stderr, "--by-key" in done.stderr) == (True, True)
     assert ("empty stream" in done.stderr, "stay where they are" in done.stderr) == (True, True)

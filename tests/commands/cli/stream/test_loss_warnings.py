@@ -78,14 +78,14 @@ async def test_forbidden_check_is_named_and_stops_nothing(log, shell, monkeypatc
 async def test_removal_refuses_a_doubtful_time(log, shell, line: str, cause: str) -> None:
     done = await shell(line)
     assert (done.code, cause in done.stderr) == (2, True)
-    assert (await log.stream("s")).log_start_offset == 0
+    assert (await log.stream("s@0")).log_start_offset == 0
 
 
 async def test_stream_of_unknown_kind_is_not_trimmed(log, shell, monkeypatch) -> None:
     forbid(monkeypatch, "/v1/indexes")
     for words in ("s --before latest --yes", "s* --before latest --yes", "s@0 --before 1"):
         assert (await shell(f"stream trim {words}")).code == 1
-    assert (await log.stream("s")).log_start_offset == 0
+    assert (await log.stream("s@0")).log_start_offset == 0
 
 
 async def test_trim_by_time_keeps_recent_records_with_timestamps_in_seconds(log, shell) -> None:

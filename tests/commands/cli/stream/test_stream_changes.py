@@ -134,7 +134,7 @@ async def test_pattern_alters_each_stream_once(log, shell) -> None:
     ]
     assert ((await shell(line)).code, await retention_ms(log)) == (2, before)
     assert (await shell(f"{line} --yes")).stdout == b"1 stream altered\n"
-    assert await retention_ms(log) == before | {"clicks": HOUR_MS, "clicks@1": HOUR_MS}
+    assert await retention_ms(log) == before | {"clicks@0": HOUR_MS, "clicks@1": HOUR_MS}
     await shell("stream alter clock --config retention.ms=default")
     assert (await retention_ms(log))["clock"] == -1
 

@@ -245,7 +245,7 @@ async def test_ranges_agree_with_a_filter_of_all_records(start_node, monkeypatch
                 records = [line(each, f"k{random.randrange(900)}") for each in stamps]
                 await log.produce(random.choice(["s@0", "s@0", "s@0", "s@1"]), records)
             if random.random() < 0.3:
-                await log.trim("s@0", (await log.stream("s")).high_watermark // 4)
+                await log.trim("s@0", (await log.stream("s@0")).high_watermark // 4)
             if random.random() < 0.3:
                 await node.restart()
             for name, way in ways(log, random.choice([20, 500])).items():
