@@ -30,7 +30,7 @@ from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate
 
 from cute_logger.client import AsyncClient, GroupInfo, Record
-from cute_logger.common.partitions import stored_name, topic_of
+from cute_logger.common.partitions import stored_name
 from cute_logger.common.patterns import Patterns
 from cute_logger.testing.cluster import ProcessCluster
 

@@ -121,7 +121,7 @@ async def test_a_stream_is_listed_shown_and_removed(url: str) -> None:
     assert (await cute_here("read", "s", *server)).code == 1
 
 
-async def test_info_says_which_partition_it_shows_and_sums_all(url: str) -> None:
+async def test_info_of_a_topic_sums_all_partitions(url: str) -> None:
     async with AsyncClient(url) as log:
         await log.create_stream("s", partitions=3)
         await log.create_stream("other")
@@ -130,10 +130,7 @@ async def test_info_says_which_partition_it_shows_and_sums_all(url: str) -> None
         size = sum(each.bytes for each in await log.streams() if each.name.startswith("s"))
     shown = (await cute_here("stream", "info", "s", "--server", url)).stdout.decode()
     facts = dict(line.split("\t") for line in shown.splitlines())
-    assert (facts["high_watermark"], facts["total_offsets"]) == ("1", "3")
-    assert facts["total_bytes"] == str(size)
-    assert "first of 3 partitions" in facts["note"]
-    assert b"total" not in (await cute_here("stream", "info", "other", "--server", url)).stdout
+    assert (facts["records"], facts["bytes"], "high_watermark" in facts) == ("3", str(size), False)
     assert (await cute_here("stream", "rm", "s", "--server", url)).code == 0
 
 

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import json
-import pickle
+import pickle  # noqa: TID251
 from collections.abc import AsyncIterator
 from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
 
-from cute_logger import AsyncClient, Forbidden, PartitionRequired, Record, StreamInfo, UnknownStream
+from cute_logger import AsyncClient, Forbidden, PartitionRequired, StreamInfo, UnknownStream
 from cute_logger.client.api import streams as stream_calls
 from support.command import cute_here
 
@@ -32,9 +33,9 @@ async def log(node: Any) -> AsyncIterator[AsyncClient]:
     async with AsyncClient(node.config.http_url) as client:
         for name, count in {"t": 3, "t-a": 2, "t-b": 1, "u": 1}.items():
             await client.create_stream(name, partitions=count)
-        for name, size in SIZES.items():
-            for offset in range(size):
-                await client.produce(name, Record("v", timestamp=1000 * size + offset))
+        for name in sorted(filter(SIZES.get, SIZES), key=SIZES.__getitem__):  # `t@1` comes last
+            await asyncio.sleep(0.002)
+            await client.produce(name, ["v"] * SIZES[name])
         yield client
 
 
@@ -60,7 +61,7 @@ async def test_topic_has_totals_and_no_offsets(log: AsyncClient, node_form: str)
         await log.alter_stream("t", partitions=3),
     ):
         assert (info.name, info.id, info.partitions) == ("t", parts[0].id, ["t@0", "t@1", "t@2"])
-        assert (info.records, info.last_timestamp) == (6, 5004)
+        assert (info.records, info.last_timestamp) == (6, parts[1].last_timestamp)
         assert info.bytes == sum(each.bytes for each in parts)
         assert info.segments == sum(each.segments for each in await log.streams("t"))
         for field in OFFSETS:

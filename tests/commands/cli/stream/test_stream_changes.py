@@ -205,7 +205,7 @@ async def test_declaration_detects_and_repairs_drift(client, shell) -> None:
     drifted = await shell(f"{line} --update --dry-run")
     assert (drifted.code, drifted.stdout.decode()) == (1, "s:\n  retention.ms: 1h → 7d\n")
     assert (await shell(f"{line.replace('2', '3')} --update")).code == 1
-    assert (await retention_ms(client))["s"] == HOUR_MS
+    assert (await retention_ms(client))["s@0"] == HOUR_MS
     config = json.loads((await shell(f"{line} --update --json")).stdout)["config"]
     assert (config["retention.ms"], config["retention.records"]) == (7 * 24 * HOUR_MS, 5)
 
