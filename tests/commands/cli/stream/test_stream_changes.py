@@ -134,7 +134,7 @@ async def test_pattern_alters_each_stream_once(log, shell) -> None:
     ]
     assert ((await shell(line)).code, await retention_ms(log)) == (2, before)
     assert (await shell(f"{line} --yes")).stdout == b"1 stream altered\n"
-    assert await retention_ms(log) == before | {"clicks": HOUR_MS, "clicks@1": HOUR_MS}
+    assert await retention_ms(log) == before | {"clicks@0": HOUR_MS, "clicks@1": HOUR_MS}
     await shell("stream alter clock --config retention.ms=default")
     assert (await retention_ms(log))["clock"] == -1
 
@@ -205,7 +205,7 @@ async def test_declaration_detects_and_repairs_drift(client, shell) -> None:
     drifted = await shell(f"{line} --update --dry-run")
     assert (drifted.code, drifted.stdout.decode()) == (1, "s:\n  retention.ms: 1h → 7d\n")
     assert (await shell(f"{line.replace('2', '3')} --update")).code == 1
-    assert (await retention_ms(client))["s"] == HOUR_MS
+    assert (await retention_ms(client))["s@0"] == HOUR_MS
     config = json.loads((await shell(f"{line} --update --json")).stdout)["config"]
     assert (config["retention.ms"], config["retention.records"]) == (7 * 24 * HOUR_MS, 5)
 
