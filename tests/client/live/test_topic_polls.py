@@ -262,7 +262,7 @@ async def test_skipped_gap_is_not_committed_past_an_unfinished_record(log) -> No
     await log.produce("orders@1", "unfinished")
     async with log.consume("orders", on_gap="skip", **GROUP) as orders:
         await anext(orders)
-        orders._note_skipped_gap("orders@1", 1)
+        orders._deliveries.skip_gap("orders@1", 1)
     assert await log.committed_offset("g", "orders@1") == 0
 
 
@@ -278,7 +278,7 @@ async def test_skipped_gap_is_not_committed_past_a_transaction(log, monkeypatch)
     await log.produce("orders@1", "ignored")
     async with log.consume("orders", on_gap="skip", until_empty=True, **GROUP) as orders:
         await anext(orders)
-        orders._note_skipped_gap("orders@1", 2)
+        orders._deliveries.skip_gap("orders@1", 2)
         await log.produce("orders@2", "order")
         await anext(orders)
         await log.produce("orders@1", "removed")
