@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from ...client.errors import BeyondHighWatermark, LeaseLost, UnknownGroup
+from ...client.global_order.cuts import offsets_at_time
 from ...client.internal import most_lagging_groups, require_latest_state
 from ...common.partitions import (
     is_bare,
@@ -140,11 +141,25 @@ async def plan_move_to_time(
         names = [stream]
     else:
         names = await partition_names(client, stream)
-    offsets = await map_concurrently(lambda name: offset_at(client, name, timestamp), names)
-    plan = await plan_move(client, group, dict(zip(names, offsets, strict=True)))
-    if stream is not None:
-        return plan
-    return replace(plan, uncovered=await _partly_covered(client, [m.stream for m in plan.moves]))
+    uncovered = await _partly_covered(client, names) if stream is None else []
+    plan = await plan_move(client, group, await _offsets_at(client, names, uncovered, timestamp))
+    return replace(plan, uncovered=uncovered)
+
+
+async def _offsets_at(
+    client: AsyncClient, names: Sequence[str], uncovered: Collection[str], timestamp: int
+) -> dict[str, int]:
+    """Return the offsets for a time: in a topic one cut, unless `names` has only a part of it."""
+    cuts: dict[str, int] = {}
+    if timestamp:  # the beginning includes the offsets that compaction has emptied
+        topics = {topic_of(name) for name in names if is_partition(name)}
+        for topic in sorted(topics.difference(uncovered)):
+            cuts |= await offsets_at_time(client, topic, timestamp)
+
+    async def find(name: str) -> int:
+        return cuts[name] if name in cuts else await offset_at(client, name, timestamp)
+
+    return dict(zip(names, await map_concurrently(find, names), strict=True))
 
 
 async def _partly_covered(client: AsyncClient, names: Collection[str]) -> list[str]:
