@@ -11,14 +11,14 @@ import signal
 import sqlite3
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 
 import pytest
 
-from cute_logger import Client, Forbidden, LeaseLost, Record
+from cute_logger import Client, Forbidden, Record
 from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 from support.ports import free_ports
@@ -148,21 +148,37 @@ def test_sqlite_counts_each_record_once(log: Client, page: Programs) -> None:
         log.trim("orders", receipt.last_offset + 1)
 
 
-def test_sqlite_refuses_a_topic(log: Client, page: Programs, capfd) -> None:
+def test_sqlite_continues_at_an_offset_and_in_a_topic(log: Client, page: Programs) -> None:
     (program,) = RECIPES["From a stream into SQLite"]
-    page.grant("write", "orders")
+    path = page.folder / "customers.db"
+    with closing(sqlite3.connect(path)) as db:
+        db.executescript("""
+            CREATE TABLE progress (id PRIMARY KEY, next);
+            INSERT INTO progress VALUES (1, 1);
+        """)
+    check_offset_then_topic(log, page, program, {}, lambda: customers(path))
+
+
+def check_offset_then_topic(
+    log: Client,
+    page: Programs,
+    program: str,
+    variables: Mapping[str, str],
+    counted: Callable[[], dict[bytes, int]],
+) -> None:
+    """Run a program whose database has the next offset 1, while its stream becomes a topic."""
+    program = page.as_reader(program, "orders")
     log.produce("orders", [*ORDERS])
-    counted = {b"alice": 2, b"bob": 1}
-    with page.started(program) as process:
-        until_blocking(lambda: customers(page.folder / "customers.db") == counted)
-        log.alter_stream("orders", partitions=2)
-        log.produce("orders@1", "a plum", key="eve")
-        assert process.wait(DEADLINE_S) == 1
-    assert "PartitionRequired" in capfd.readouterr().err
-    with page.started(program) as process:
-        assert process.wait(DEADLINE_S) == 1
-    assert "PartitionRequired" in capfd.readouterr().err
-    assert customers(page.folder / "customers.db") == counted
+    with page.started(program, variables):
+        until_blocking(lambda: counted() == {b"alice": 1, b"bob": 1})
+    for count in 1, 2:
+        with page.started(program, variables), page.started(program, variables):
+            log.produce("orders@0", "a plum", key="eve")
+            until_blocking(lambda count=count: counted().get(b"eve") == 2 * count - 1)
+            log.alter_stream("orders", partitions=count + 1)
+            log.produce(f"orders@{count}", "a plum", key="eve")
+            until_blocking(lambda count=count: counted().get(b"eve") == 2 * count)
+    assert counted() == {b"alice": 1, b"bob": 1, b"eve": 4}
 
 
 def customers(path: Path) -> dict[bytes, int]:
@@ -174,36 +190,24 @@ def customers(path: Path) -> dict[bytes, int]:
     return {}
 
 
-def test_postgresql_counts_each_record_once_regardless_of_group_offset(
-    log: Client, page: Programs
-) -> None:
+def test_postgresql_continues_at_an_offset_and_in_a_topic(log: Client, page: Programs) -> None:
     binaries = programs()
     if binaries is None:
         pytest.skip(f"{MISSING}initdb")
     psycopg = pytest.importorskip("psycopg")
     (program,) = RECIPES["From a stream into PostgreSQL"]
-    append_and_trim(log)
-    page.grant("write", "orders", "customers")
-    log.produce("orders", [*ORDERS])
-    with postgres(binaries) as variables:
-        for _ in range(2):
-            with page.started(program, variables):
-                until_blocking(lambda: log.committed_offset("customers", "orders") == 4)
-            until_blocking(lambda: is_moved_back(log))
-        with page.started(program, variables) as process:
-            until_blocking(lambda: log.committed_offset("customers", "orders") == 4)
-            log.alter_stream("orders", partitions=2)
-            log.produce("orders@1", "a plum", key="eve")
-            assert process.wait(DEADLINE_S) == 1
-        with psycopg.connect(host=variables["PGHOST"], user="postgres") as db:
-            counted = dict(db.execute("SELECT * FROM customers"))
-    assert counted == {b"alice": 2, b"bob": 1}
-
-
-def is_moved_back(log: Client) -> bool:
-    with suppress(LeaseLost):  # of the program that was killed just now
-        return log.commit_offset("customers", "orders", 1).offset == 1
-    return False
+    (conversion,) = re.findall(r"^```sql\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+    with (
+        postgres(binaries) as variables,
+        psycopg.connect(host=variables["PGHOST"], user="postgres", autocommit=True) as db,
+    ):
+        db.execute("CREATE TABLE customers (name bytea PRIMARY KEY, orders bigint)")
+        db.execute("CREATE TABLE progress (stream text PRIMARY KEY, done bigint)")
+        db.execute("INSERT INTO progress VALUES ('orders', 0)")
+        db.execute(conversion)
+        check_offset_then_topic(
+            log, page, program, variables, lambda: dict(db.execute("SELECT * FROM customers"))
+        )
 
 
 def test_browsers_get_changes_from_fastapi(log: Client, page: Programs) -> None:
