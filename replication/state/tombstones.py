@@ -64,7 +64,7 @@ def record_lost_tombstone(stream: Stream, offset: int, index: int, removed_at: i
     passes = (at for until, at in stream.cleaning_indexes.items() if until > offset)
     earlier = stream.lost_tombstone or LostTombstone(0, 0)
     stream.lost_tombstone = LostTombstone(
-        max(earlier.index, index), max(earlier.cleaned_at, min(passes, default=removed_at))
+        max(earlier.entry, index), max(earlier.cleaned_at, min(passes, default=removed_at))
     )
 
 

@@ -77,9 +77,9 @@ async def tombstone_gaps(
     """
     public_name = context.live_replica().topics.public_name
     return [
-        LogGap(public_name(stream.name), stream.identity, lost.index, lost.cleaned_at, "compacted")
+        LogGap(public_name(stream.name), stream.identity, lost.entry, lost.cleaned_at, "compacted")
         for stream in await _streams_after(context, caller, query, wanted.after)
-        if (lost := stream.lost_tombstone) and lost.index > wanted.after and lost.cleaned_at > began
+        if (lost := stream.lost_tombstone) and lost.entry > wanted.after and lost.cleaned_at > began
     ]
 
 

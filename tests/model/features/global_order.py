@@ -199,7 +199,7 @@ async def consume_all_streams(run: Run) -> None:
 
 @operation()
 async def replace_a_followed_stream(run: Run) -> None:
-    """Recreate a topic under a tail that names it, which must end before the successor's records."""
+    """Recreate a topic under a tail that names it, which must end before any new record."""
     topic = f"followed-{len(run.model.history)}"
 
     async def create_and_append() -> int:
