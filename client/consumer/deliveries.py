@@ -27,10 +27,10 @@ class Deliveries:
     from there. Only `count` may be read from another thread.
     """
 
-    def __init__(self, first: str) -> None:
+    def __init__(self, first: str, count: int = 0) -> None:
         """`first` is the name of the first partition."""
         self._first = first
-        self.count = 0
+        self.count = count
         """The count after the last record that was received."""
         self._plain_end = 0
         """Offset after the records that came from a plain stream; 0 once they are committed."""

@@ -29,6 +29,7 @@ from support.waiting import until
 pytestmark = pytest.mark.slow
 
 GROUP: dict[str, Any] = {"group": "g"}
+ROOT = "a-root-token-of-this-test"
 
 
 @pytest.fixture
@@ -202,6 +203,24 @@ async def test_free_partition_is_taken_without_a_record(log) -> None:
         await until(lambda: "orders@4" in orders._held.leases)
         orders.stop()
         await waiting
+
+
+async def test_token_of_one_topic_suffices(start_node, tmp_path, monkeypatch) -> None:
+    """With more partitions than an older transaction has commits, the consumer asks the level."""
+    monkeypatch.setattr(small_transactions, "OLDER_COMMITS_MAX", 2)
+    (file := tmp_path / "root").touch(mode=0o600)
+    file.write_text(ROOT)
+    url = (await start_node(root_token_file=str(file))).config.http_url
+    async with AsyncClient(url, token=ROOT, timeout=120) as log:
+        await log.create_stream("orders", partitions=4)
+        await append(log, [3, 2, 1, 0])
+        token = await log.create_token("orders", role="write", streams=["orders"], groups=["g"])
+    async with (
+        AsyncClient(url, token=token.token, timeout=120) as log,
+        log.consume("orders", start="-1d", **GROUP) as orders,
+    ):
+        assert numbers(await orders.batch(4)) == [0, 1, 2, 3]
+        assert len((await orders.transact()).commits) == 4
 
 
 # ---- below feature level 11

@@ -7,7 +7,7 @@ import pytest
 from cute_logger.client import AsyncClient, Record
 from support.command import cute_here
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 BASE_MS = 1_700_000_000_000
 
