@@ -216,7 +216,7 @@ async def test_token_of_one_topic_suffices(start_node, tmp_path, monkeypatch) ->
         await append(log, [3, 2, 1, 0])
         token = await log.create_token("orders", role="write", streams=["orders"], groups=["g"])
     async with (
-        AsyncClient(url, token=token.token, timeout=120) as log,
+        AsyncClient(url, token=token, timeout=120) as log,
         log.consume("orders", start="-1d", **GROUP) as orders,
     ):
         assert numbers(await orders.batch(4)) == [0, 1, 2, 3]
