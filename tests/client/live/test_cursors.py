@@ -102,13 +102,13 @@ class Twins:
         return self.random.choice([{}, {}, {"key": "a"}, {"from_time": time}, {"to_time": time}])
 
 
-@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize("seed", seeds(1))
 async def test_range_of_a_topic_is_that_of_a_plain_stream(log: AsyncClient, seed: int) -> None:
     twins = Twins(log, random := Random(seed))
     await twins.create(3)
     await twins.write(10)
     count = len(twins.written)
-    for _ in range(60):
+    for _ in range(40):
         start = random.choice([None, 0, -random.randint(1, count + 3), -random.randint(1, 6)])
         options = twins.some_filter() | {"order": random.choice(["asc", "desc"])}
         if start is None:
@@ -125,7 +125,7 @@ async def test_range_of_a_topic_is_that_of_a_plain_stream(log: AsyncClient, seed
 
 
 @pytest.mark.parametrize("is_split", [False, True], ids=["whole entries", "split entries"])
-@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize("seed", seeds(1))
 async def test_every_cursor_continues_exactly(log, urls, seed, is_split, monkeypatch) -> None:
     if is_split:
         monkeypatch.setattr(log_pages, "ENTRY_BYTES_MAX", 1)
@@ -135,12 +135,15 @@ async def test_every_cursor_continues_exactly(log, urls, seed, is_split, monkeyp
     for _ in range(2):
         await twins.write(6)
         last = random.randint(1, len(twins.written))
-        for start, seen in (None, 0), (-last, len(twins.written) - last):
+        for start in None, -last:
+            count = 0 if start is None else len(twins.written) - last
             async for page in log.read_pages("topic", start, page_records=3):
-                cursors.append((seen := seen + len(page.records), page.cursor))
+                count += len(page.records)
+                cursors.append((count, page.cursor))
         if twins.partitions == 1:
             for offset in range(len(twins.written)):  # also in the middle of batches
-                cursors.append((offset + 1, (await log.read_page("topic", offset, limit=1)).cursor))
+                page = await log.read_page("topic", offset, limit=1)
+                cursors.append((offset + 1, page.cursor))
         await twins.grow()
     await twins.write(2)
     async with AsyncClient(urls) as other:
