@@ -57,12 +57,7 @@ class Subscriptions:
         self._first_rotation = first_rotation
 
     async def follow(
-        self,
-        stream: str,
-        offset: int | None,
-        after: int | None,
-        stream_id: str | None,
-        credit_bytes: int | None = None,
+        self, stream: str, offset: int | None, after: int | None, stream_id: str | None
     ) -> Subscription | None:
         """Subscribe to a stream; return None if the best node lacks the framed protocol, or seems
         to belong to another cluster.
@@ -71,7 +66,7 @@ class Subscriptions:
         """
 
         def send(connection: FramedConnection, node: str) -> Subscription:
-            return connection.follow(node, stream, offset, after, stream_id, credit_bytes)
+            return connection.follow(node, stream, offset, after, stream_id)
 
         return await self._open(stream, after or 0, send)
 

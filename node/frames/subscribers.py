@@ -79,10 +79,11 @@ class Subscriber(ABC):
         on_end: Callable[[Subscriber], None],
     ) -> None:
         self._outlet, self._request_id, self._credit, self.caller = follow
+        sender = follow.outlet.sender
         self.summary = RequestSummary(
             ROUTE,
             self.caller,
-            self._outlet.sender,
+            sender,
             "read",
             streams,
             perf_counter(),

@@ -91,7 +91,8 @@ async def test_matches_are_pushed_within_the_credit_and_heartbeats_advance(node,
 
 
 @pytest.mark.parametrize(
-    "extra", ["after=0", "until=9", "order=desc", "consistency=linearizable", "within=1.0.0.0", "x=1"]
+    "extra",
+    ["after=0", "until=9", "order=desc", "consistency=linearizable", "within=1.0.0.0", "x=1"],
 )
 async def test_only_the_rest_of_an_endless_read_is_pushed(node, extra) -> None:
     async with door(node.config.http) as end:
@@ -134,7 +135,9 @@ async def test_tail_polls_once_and_joins_the_pages_that_wait(node, log, polls) -
 
 async def test_tail_polls_a_node_that_pushes_no_pages(node, monkeypatch, polls) -> None:
     hello = frames.Hello
-    monkeypatch.setattr(responses.frames, "Hello", lambda *args, pushes_log, **rest: hello(*args, **rest))
+    monkeypatch.setattr(
+        responses.frames, "Hello", lambda *args, pushes_log, **rest: hello(*args, **rest)
+    )
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("orders", partitions=2)
         async with aclosing(await pushed_tail(log)):
