@@ -140,6 +140,7 @@ async def test_tail_polls_a_node_that_pushes_no_pages(node, monkeypatch, polls) 
     )
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("orders", partitions=2)
+        await log.produce("orders@0", "first")
         async with aclosing(await pushed_tail(log)):
             assert (len(polls), subscribers(node)) == (2, [])
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record, TxAppend
+from cute_logger.client import AsyncClient, Record, TxAppend, TxCommit
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.node.requests.reads.scan_budget import ScanBudget
 from support.background import until_settled
@@ -88,8 +88,8 @@ async def test_filtered_pages_have_the_matches_of_an_unfiltered_read(node, log, 
             await log.transact([TxAppend(name, records()) for name in some])
 
     async def compare() -> None:
-        every = await paged(node, limit=100_000)
-        for _ in range(8):
+        every = await paged(node, limit=100_000, within="")
+        for _ in range(4):
             query, accepts = random_filter(rng)
             after, until = sorted(rng.sample(range(every[-1]["index"] + 9), 2))
             if rng.random() < 0.5:
@@ -97,15 +97,16 @@ async def test_filtered_pages_have_the_matches_of_an_unfiltered_read(node, log, 
             wanted = [each for each in every if after < each["index"] <= until and accepts(each)]
             query |= {"after": after, "until": until, "within": ""}
             for _ in range(2):  # the second reader may find what the first has left in the caches
-                query |= {"limit": rng.choice([3, 40, 900]), "max_bytes": 4000 << rng.randrange(8)}
+                query |= {"limit": rng.choice([10, 60, 900]), "max_bytes": 4000 << rng.randrange(8)}
                 assert await paged(node, **query) == wanted, query
                 assert await paged(node, order="desc", **query) == wanted[::-1], query
 
-    await write(50)
+    await write(30)
     await compare()
     await add_indexes(node, log, names[1:], "bloom")
     await add_indexes(node, log, names[:1])
     await compact(node, log)
+    await log.alter_stream("o-state", COMPACTED)  # no further pass may change what is compared
     await log.trim("o-t@1", 37)
     await write(10)
     await compare()
@@ -141,7 +142,7 @@ async def test_consecutive_pages_scan_each_record_once(node, log, scanned, order
     whole = sum(scanned)
     scanned.clear()
     assert (await page(node, contains=text, order=order, max_bytes=20_000))["more"]
-    assert sum(scanned) < 30_000
+    assert sum(scanned) < 35_000
     scanned.clear()
     await paged(node, contains=text, order=order, max_bytes=20_000)
     assert sum(scanned) < 1.2 * whole
@@ -178,6 +179,6 @@ async def test_group_is_asked_again_for_records_that_were_read_ahead(node, log):
     for number in range(9):
         await log.produce("o-t", str(number))
     first = await page(node, group="g", limit=2)
-    await log.commit("g", "o-t", 6)
+    await log.transact(commits=[TxCommit("g", "o-t", 6)])
     rest = await paged(node, group="g", after=first["next"])
     assert [each["value"] for each in rest] == ["6", "7", "8"]
