@@ -103,16 +103,22 @@ async def test_only_the_rest_of_an_endless_read_is_pushed(node, extra) -> None:
         assert msgpack.unpackb(came.payload)["problem"]["field"] == extra.partition("=")[0]
 
 
-async def test_token_gets_only_its_streams_until_it_is_revoked(node, log) -> None:
-    await log.create_stream("secret")
-    await log.produce("secret", "hidden")
-    token = await log.create_token("reader", "read", streams=["orders"])
-    async with door(node.config.http) as end:
+async def test_token_gets_only_its_streams_until_it_is_revoked(start_node, tmp_path) -> None:
+    (path := tmp_path / "root").touch(mode=0o600)
+    path.write_text("the-root-token")
+    node = await start_node(root_token_file=str(path))
+    log = AsyncClient([node.config.http_url], token="the-root-token")
+    for name, value in ("orders", "first"), ("secret", "hidden"):
+        await log.create_stream(name)
+        await log.produce(name, value)
+    token = await log.create_token("reader", "read", streams=["orders"], groups=["mine"])
+    async with log, door(node.config.http) as end:
         await end.frame()
         end.send(frame(0, frames.TOKEN, token.secret.encode()))
         await end.frame()
-        end.send(follow_log("streams=orders,secret&after=1"))
-        assert msgpack.unpackb((await end.frame()).payload)["problem"]["code"] == "forbidden"
+        for query in "streams=orders,secret", "streams=orders&group=theirs":
+            end.send(follow_log(f"{query}&after=1"))
+            assert msgpack.unpackb((await end.frame()).payload)["problem"]["code"] == "forbidden"
         end.send(follow_log("streams=*&after=1"))
         assert values(page_of(await end.frame())) == [b"first"]
         await log.revoke_token("reader")
