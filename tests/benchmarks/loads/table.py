@@ -34,10 +34,10 @@ async def table(trial: Trial, keys: int = 1_000_000, rounds: int = 3) -> None:
         cluster = await stack.enter_async_context(
             ProcessCluster.running(trial.folder / "ours", *PATIENT)
         )
-        subjects = {}
+        subjects, pids = {}, [each.pid for each in cluster.processes.values()]
         for row, partitions in PARTITIONS.items():
             await _fill_ours(cluster.urls, f"t{partitions}", partitions, keys)
-            subjects[row] = [*cluster.pids.values()], "ours", cluster.urls[0], f"t{partitions}"
+            subjects[row] = pids, "ours", cluster.urls[0], f"t{partitions}"
         if nats := await start_nats(trial, stack):
             system, admin = nats
             await _fill_nats(admin, keys)

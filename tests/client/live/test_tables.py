@@ -117,20 +117,23 @@ async def test_outage_ages_the_table_and_its_backlog_arrives_at_once(
     log: AsyncClient, node: Any, monkeypatch
 ) -> None:
     monkeypatch.setattr(follower, "PAGE_RECORDS", 1)
-    async with proxy_to(node) as proxy, client_behind(proxy, timeout=3) as reader:
-        async with reader.table("t") as table:
-            changes = table.changes()
-            await asyncio.sleep(12)
-            assert table.age < 2
-            await proxy.stop()
-            for key in "abc":
-                await log.produce("t", "1", key=key)
-            await asyncio.sleep(10)
-            assert (table.age >= 10, len(table)) == (True, 0)
-            with pytest.raises(TimeoutError):
-                await table.catch_up()
-            await proxy.start()
-            assert len(await anext(changes)) == 3
+    async with (
+        proxy_to(node) as proxy,
+        client_behind(proxy, timeout=3) as reader,
+        reader.table("t") as table,
+    ):
+        changes = table.changes()
+        await asyncio.sleep(12)
+        assert table.age < 2
+        await proxy.stop()
+        for key in "abc":
+            await log.produce("t", "1", key=key)
+        await asyncio.sleep(10)
+        assert (table.age >= 10, len(table)) == (True, 0)
+        with pytest.raises(TimeoutError):
+            await table.catch_up()
+        await proxy.start()
+        assert len(await anext(changes)) == 3
 
 
 async def test_missed_tombstone_reloads(start_node: Any) -> None:
@@ -224,14 +227,16 @@ async def test_revoked_token_and_closed_client_end_the_table(start_node: Any, tm
     async with AsyncClient([node.config.http_url], token=root) as log:
         await log.create_stream("t", partitions=2)
         token = await log.create_token("reader", "read", streams=["t"], groups=[])
-        async with AsyncClient([node.config.http_url], token=token) as reader:
-            async with reader.table("t") as table:
-                changes = table.changes()
-                await log.revoke_token("reader")
-                with pytest.raises(Unauthenticated):
-                    await anext(changes)
-                with pytest.raises(Unauthenticated):
-                    table.get("a")
+        async with (
+            AsyncClient([node.config.http_url], token=token) as reader,
+            reader.table("t") as table,
+        ):
+            changes = table.changes()
+            await log.revoke_token("reader")
+            with pytest.raises(Unauthenticated):
+                await anext(changes)
+            with pytest.raises(Unauthenticated):
+                table.get("a")
         async with log.table("t") as table:
             await log.close()
             with pytest.raises(ClientUnusable):
