@@ -45,6 +45,8 @@ class SearchMerge:
         self._left_bytes = SCAN_BYTES
         self._deadline = clock.now() + PAGE_S
         self._steps = 0
+        self._opened = 0
+        """Number of partitions that have had a step."""
         self._looked_ahead: set[PartitionSearch] = set()
 
     async def fill(self) -> Point | None:
@@ -91,9 +93,14 @@ class SearchMerge:
         page, count, steps = self._page, len(self._heap), min(search.steps, 16)
         share = min(1.0, _SURPLUS * 4**steps / count)
         scan_bytes = min(FIRST_SCAN_BYTES, SCAN_BYTES // (2 * count)) << max(0, steps - 1)
+        # Large batches give a page its records in runs, from few of the partitions.
+        usual = _SURPLUS * len(page.records) / max(1, self._opened)
+        usual_bytes = _SURPLUS * page.size / max(1, self._opened)
+        room_bytes = max(0, page.bytes_max - page.size)
+        self._opened += not steps
         step = Step(
-            records_max=1 + int(share * page.room),
-            bytes_max=1 + int(share * (page.bytes_max - page.size)),
+            records_max=1 + int(min(page.room, max(share * page.room, usual))),
+            bytes_max=1 + int(max(share * room_bytes, min(room_bytes, usual_bytes))),
             scan_bytes=min(scan_bytes, SCAN_BYTES // count) or 1,
             seconds=PAGE_S / count,
             held_bytes=page.held_bytes + self._waiting_bytes,
