@@ -276,6 +276,7 @@ def test_python_examples_print_the_documented_output(cluster: CuteCluster) -> No
         "somebody was faster, at offset 1\n",
         "",
         "guests@2 0 b'ann'\nguests@0 0 b'bob'\nguests@1 0 b'cy'\n",
+        "b'3'\nFalse\nb'fig' b'3' None\n",
         "",
         "b'/home'\n",
     ]
