@@ -71,6 +71,9 @@ LOADS = {
     "reader-memory": Load("benchmarks.loads.readers", "--records 4000 --counts 2"),
     "reader-speed": Load("benchmarks.loads.readers", "--records 2000 --samples 20"),
     "partitions": Load("benchmarks.loads.partitions", "--counts 6,50 --records 3000 --idle-s 1"),
+    "topic-consumers": Load(
+        "benchmarks.loads.partitions", "--counts 4 --records 4000 --singles 400 --live 20"
+    ),
     "logs": Load("benchmarks.loads.logs", "--lines 10000 --rounds 1 --mib 12"),
     "ship": Load(
         "benchmarks.loads.ship", "--lines 20000 --rounds 1 --mib 4 --seconds 5 --deleted 200"
