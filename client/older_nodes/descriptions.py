@@ -68,7 +68,7 @@ async def _with_totals(first: StreamInfo, lookups: Lookups) -> TopicInfo:
     if all(each.id != first.id for each in parts):
         raise UnknownStream(f"stream {first.name} was deleted while it was described")
     times = [each.last_timestamp for each in parts if each.last_timestamp is not None]
-    return TopicInfo(
+    return TopicInfo(  # type: ignore[call-arg]  # mypy keeps the inherited offsets
         name=first.name,
         config=first.config,
         bytes=sum(each.bytes for each in parts),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
-import pickle  # noqa: TID251
+import pickle  # noqa: TID251 - of what this test has made
 from collections.abc import AsyncIterator
 from dataclasses import asdict, replace
 from typing import Any
