@@ -19,7 +19,6 @@ from cute_logger.node.http.handlers import events, health
 from cute_logger.node.http.handlers.cluster import get_cluster
 from cute_logger.node.http.handlers.descriptions import TopicInfo
 from cute_logger.node.http.handlers.global_order.events import LogHeartbeat
-from cute_logger.node.http.handlers.global_order.forms import LOG
 from cute_logger.node.http.handlers.global_order.log import read_log
 from cute_logger.node.http.handlers.reads import read_records
 from cute_logger.node.http.handlers.records import append_records
@@ -32,6 +31,7 @@ from cute_logger.node.http.routes import ROUTES, Route, get_metrics
 from cute_logger.node.requests.nulls import TOLERATED
 from cute_logger.node.requests.problems import TABLE, Facts
 from cute_logger.node.requests.queries import LevelQuery, Query, StreamQuery
+from cute_logger.node.requests.reads.log_forms import LOG
 from cute_logger.node.setting_values import Choice, Number
 from cute_logger.node.stream_settings import STREAM_SETTINGS, StreamSetting
 from cute_logger.replication.model.types import StreamInfo
