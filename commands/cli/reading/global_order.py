@@ -16,7 +16,7 @@ import click
 
 from cute_logger.client.errors import CuteError
 from cute_logger.client.global_order.calls import PAGE_RECORDS, TIMED_PAGE_RECORDS
-from cute_logger.client.global_order.pages import in_pieces
+from cute_logger.client.global_order.pages import continuing, in_pieces
 from cute_logger.client.models.log import LogPage
 from cute_logger.client.parameters.arguments import checked_patterns
 from cute_logger.client.record import Record
@@ -81,16 +81,18 @@ async def tail_global_order(
     """
     await warn_of_unmatched_patterns(client, streams)
     options: dict[str, Any] = {**filters, **_range_options(start, None)}
-    since, end = start.timestamp or -inf, 0
+    since, end, earlier = start.timestamp or -inf, 0, None
     if last is not None or (start.offset or 0) < 0:
-        newest, end = await _newest_records(
-            client, streams, last or -(start.offset or 0), **filters
-        )
+        count = last or -(start.offset or 0)
+        earlier = _newest_pages(client, streams, count, **filters)
+        newest, end = await _first_records(earlier, count)
         yield newest[::-1]
         options = {**filters, "after": end}
     elif start.timestamp:
         end = (await client.read_log_page(streams, until=0)).index
     pages = in_pieces(client.tail_log_pages(streams, on_gap=on_gap, **options))
+    if earlier is not None:
+        continuing(earlier, pages)
     async with aclosing(pages):
         async for page in pages:
             # What arrives from now on is printed whatever its time.
@@ -103,7 +105,8 @@ async def tail_global_order(
 
 async def index_before_last(client: AsyncClient, streams: str, count: int) -> int:
     """Return the Raft index to commit so that a group resumes at the last `count` records."""
-    newest, end = await _newest_records(client, streams, count, consistency="linearizable")
+    pages = _newest_pages(client, streams, count, consistency="linearizable")
+    newest, end = await _first_records(pages, count)
     return (newest[-1].index or 1) - 1 if newest else end
 
 
@@ -154,14 +157,10 @@ def _warn_of_long_search(cut: int) -> None:
     )
 
 
-async def _newest_records(
-    client: AsyncClient, streams: str, count: int, **options: Any
-) -> tuple[list[Record], int]:
-    """Return the `count` newest records, newest first, and the last Raft index that the read
-    covered.
-    """
-    pages = _read_pages(client, streams, Position(), None, count, order="desc", **options)
-    return await _first_records(pages, count)
+def _newest_pages(client: AsyncClient, streams: str, count: int, **options: Any) -> Pages:
+    """Return descending pages, in a size that suits a reader of the `count` newest records."""
+    size = min(PAGE_RECORDS, count)
+    return in_pieces(client.read_log_pages(streams, order="desc", page_records=size, **options))
 
 
 async def _first_records(pages: Pages, count: int) -> tuple[list[Record], int]:

@@ -133,11 +133,13 @@ async def test_commands_print_what_they_printed_before_the_trim(site: Site) -> N
     await site.log.create_stream("logs", partitions=2)
     await fill(site, random := Random(1), ["logs@0", "logs@1", "logs-2"])
     since, before_time = (time_text(OLD_MS + days * DAY_MS) for days in (2, 6))
-    options = ["", "--reverse", "-n 70", "--from -50", "--from 5 --to 30", "--key k --max 9"]
+    options = ["", "--reverse", "-n 70", "--from -50", "--from 0", "--key k --max 9"]
     options += [f"--from {since}", f"--from {since} --to {before_time}", "level=ERROR -C 1 --max 3"]
     commands = [
         ["read", name, "--json", *each.split()] for name in ("logs", "logs*") for each in options
     ]
+    commands += [["read", name, "--from", "5", "--to", "30"] for name in ("logs@1", "logs*")]
+    commands.append(["read", "logs", "--key", "k", "--from", "-20", "--to", "-3", "-C", "2"])
     commands.append(["export", "logs"])
     before = [await site.cute(*words) for words in commands]
     await trim_copied(site, random)

@@ -28,5 +28,4 @@ async def test_tail_follows_added_partitions_from_their_start(node, log) -> None
     finally:
         tail.send_signal(signal.SIGINT)
         rest, notes = await tail.communicate()
-    assert (tail.returncode, rest) == (0, b"")
-    assert b"orders now has 3 partitions" in notes
+    assert (tail.returncode, rest, notes) == (0, b"", b"")

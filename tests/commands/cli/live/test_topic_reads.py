@@ -11,11 +11,12 @@ from random import Random
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record, TxAppend
+from cute_logger.client import AsyncClient, Record, TxAppend, UnknownStream
 from cute_logger.client.global_order.source import NodePages
 from cute_logger.commands.cli.reading import neighbors
 from cute_logger.commands.cli.reading import read as read_command
 from cute_logger.commands.cli.reading.gaps import page_reader
+from cute_logger.commands.cli.reading.global_order import tail_global_order
 from cute_logger.commands.reading import last_records, plan, time_range
 from cute_logger.commands.reading.follow import FollowPlan
 from cute_logger.commands.reading.position import Position
@@ -214,6 +215,16 @@ async def test_tail_ends_if_the_topic_is_deleted(url, twins) -> None:
         await twins.log.produce(f"{TOPIC}@1", b"of another topic")
         assert (await tail.process.stdout.read(), await tail.process.wait()) == (b"", 1)
         assert b"deleted" in await tail.process.stderr.read()
+
+
+async def test_tail_of_a_list_ends_if_a_stream_is_replaced_after_its_last_records(twins) -> None:
+    log = twins.log
+    found = tail_global_order(log, f"{PLAIN},{TOPIC}", Position(-3), None, {}, "skip")
+    assert len(await anext(found)) == 3
+    await log.delete_stream(TOPIC)
+    await log.produce(TOPIC, b"of another stream", create=True)
+    with pytest.raises(UnknownStream):
+        await anext(found)
 
 
 async def test_tail_says_that_it_has_searched_only_a_part(twins) -> None:
