@@ -49,12 +49,12 @@ async def test_commands_read_all_partitions(clicks) -> None:
     server = ["--server", clicks.config.http_url]
     read = await cute("read", "clicks", *server)
     expected = [f"{name} {letter}" for name in NAMES for letter in "ab"]
-    by_time = sorted(expected, key=lambda value: value[-1])
-    assert read.stdout.decode().splitlines() == by_time
+    assert read.stdout.decode().splitlines() == expected
     assert read.stderr == ""
     some = await cute("read", "clicks", "--max", "3", "--reverse", "--json", *server)
     records = [json.loads(line) for line in some.stdout.splitlines()]
-    assert [f"{each['stream']} b" for each in records] == by_time[:2:-1]
+    assert [each["value"] for each in records] == expected[:2:-1]
+    assert [each["stream"] for each in records] == ["clicks@2", "clicks@2", "clicks@1"]
     exported = (await cute("export", "clicks", *server)).stdout
     assert [json.loads(line)["value"] for line in exported.splitlines()] == expected
     await clicks.create("copy")
@@ -63,7 +63,7 @@ async def test_commands_read_all_partitions(clicks) -> None:
     tail = await start_cute("tail", "clicks", *server)
     assert tail.stdout is not None
     async with asyncio.timeout(60):
-        assert sorted([(await tail.stdout.readline()).decode()[:-1] for _ in expected]) == expected
+        assert [(await tail.stdout.readline()).decode()[:-1] for _ in expected] == expected
     tail.kill()
     await tail.communicate()
 
