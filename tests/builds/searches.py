@@ -1,4 +1,4 @@
-"""Searches a topic with the client of either build: `searches.py URL`. Prints the matches' order."""
+"""Searches a topic with the client of either build: `searches.py URL`. Prints each order."""
 
 import sys
 
@@ -21,4 +21,4 @@ with Client(sys.argv[1]) as log:
             number = int(record.value)
             assert record.stream == f"found@{HOMES[number]}", record
             assert record.offset == HOMES[:number].count(HOMES[number]), record
-        print(b"".join(record.value for record in records).decode())
+        sys.stdout.write(b"".join(record.value for record in records).decode() + "\n")

@@ -182,5 +182,5 @@ async def get(
     async with connected_client(server) as client:
         with advising_partition(advice):
             record = await client.get(stream, key, as_of=as_of)
-    sys.stdout.buffer.write(FORMATS["json" if as_json else form]([record], record.stream))
+    sys.stdout.buffer.write(FORMATS["json" if as_json else form]([record]))
     sys.stdout.buffer.flush()

@@ -172,7 +172,7 @@ async def test_topic_equals_plain_stream(node, log, monkeypatch, seed: int, scar
     await log.drop_index("topic@1", random.choice([*INDEXES]))
     await twins.write(15)
     if random.random() < 0.5:
-        await until_settled(node.replica, "topic@0", "topic@2")
+        await until_settled(node.replica, "topic", "topic@2")
     for _ in range(15):
         search, limit = twins.some_search(), random.choice([2, 5, 11, 500])
         wanted = twins.numbers(await records_from(partial(search, "plain")))

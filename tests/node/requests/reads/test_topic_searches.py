@@ -65,7 +65,7 @@ async def test_search_covers_all_partitions(node, log, ordered) -> None:
     pages = [await log.search_page("logs", "level", eq="error", partition=n) for n in (1, 2)]
     assert [numbers(page.records) for page in pages] == [BY_PARTITION[5:10], BY_PARTITION[10:]]
     assert pages[0].coverage == 0
-    await until_settled(node.replica, "logs@0", "logs@2")
+    await until_settled(node.replica, "logs", "logs@2")
     coverage = (await log.search_page("logs", "level", eq="error")).coverage
     assert coverage == pytest.approx(2 / 3 if ordered is COMMITTED else 1)
 
