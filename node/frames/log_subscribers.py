@@ -25,6 +25,7 @@ from ..requests.reads.log_forms import describe_page, encode_log_page
 from ..requests.reads.log_pages import LogPage, Range
 from ..requests.reads.log_query import LogQuery
 from ..requests.reads.log_reads import read_with_gaps
+from ..requests.reads.log_tombstones import check_tombstones_level
 from . import codec
 from .responses import log_page_payload
 from .subscribers import PAGE_BYTES, Follow, Subscriber, pause_between_pages
@@ -72,6 +73,8 @@ class LogSubscriber(Subscriber):
     async def _begin(self) -> None:
         context, query, loop = self._context, self._query, asyncio.get_running_loop()
         await self._wait_until_applied(max(query.after, query.min_index))
+        if query.tombstones:
+            await check_tombstones_level(context)
         share = CpuShare()
         while True:
             await self._wait_for_room()

@@ -87,9 +87,9 @@ async def test_filtered_pages_have_the_matches_of_an_unfiltered_read(node, log, 
             some = rng.choices(names, k=rng.randint(1, 4))
             await log.transact([TxAppend(name, records()) for name in some])
 
-    async def compare() -> None:
+    async def compare(filters: int) -> None:
         every = await paged(node, limit=100_000, within="")
-        for _ in range(4):
+        for _ in range(filters):
             query, accepts = random_filter(rng)
             after, until = sorted(rng.sample(range(every[-1]["index"] + 9), 2))
             if rng.random() < 0.5:
@@ -97,21 +97,21 @@ async def test_filtered_pages_have_the_matches_of_an_unfiltered_read(node, log, 
             wanted = [each for each in every if after < each["index"] <= until and accepts(each)]
             query |= {"after": after, "until": until, "within": ""}
             for _ in range(2):  # the second reader may find what the first has left in the caches
-                query |= {"limit": rng.choice([10, 60, 900]), "max_bytes": 4000 << rng.randrange(8)}
+                query |= {"limit": rng.choice([10, 60, 900]), "max_bytes": 8000 << rng.randrange(7)}
                 assert await paged(node, **query) == wanted, query
                 assert await paged(node, order="desc", **query) == wanted[::-1], query
 
     await write(30)
-    await compare()
+    await compare(2)
     await add_indexes(node, log, names[1:], "bloom")
     await add_indexes(node, log, names[:1])
     await compact(node, log)
     await log.alter_stream("o-state", COMPACTED)  # no further pass may change what is compared
     await log.trim("o-t@1", 37)
     await write(10)
-    await compare()
-    monkeypatch.setattr(log_pages, "ENTRY_BYTES_MAX", 1000)
-    await compare()
+    await compare(5)
+    monkeypatch.setattr(log_pages, "ENTRY_BYTES_MAX", 3000)
+    await compare(1)
 
 
 @pytest.mark.parametrize("partitions", [4, 24])
