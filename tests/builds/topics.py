@@ -47,7 +47,7 @@ def read(url: str) -> None:
     with Client(url) as log:
         assert log.committed_offset("g", "t@0") == 1
         assert [each.stream for each in log.group("g").streams] == ["t@0"]
-    assert refuses(url, "read", "t", 0)
+    assert refuses(url, "read", "t", 1)
     assert refuses(url, "commit_offset", "g", "t", 0)
     with Client(url) as log, log.consume("t", group="all", until_empty=True) as records:
         assert len([*records]) == 5

@@ -106,6 +106,7 @@ ROUTES = table(
     row(f"POST {STREAM}/preview", rows.ALL_PARTITIONS, rows.NEEDS_TOPIC, {"config": {}}),
     row(f"GET {STREAM}/partitioner", rows.ALL_PARTITIONS, rows.NEEDS_TOPIC),
     row(f"POST {STREAM}/partitioner", rows.ALL_PARTITIONS, rows.NEEDS_TOPIC),
+    row(f"GET {STREAM}/trims", shows("(.*through){3}"), shows(r'"partitions":\[\{[^}]*\}\]')),
     row(f"POST {STREAM}/trim", REFUSED, rows.FIRST_TRIMMED, {"before": 1}, FIRST),
     row(f"POST {STREAM}/resend", REFUSED, rows.NOTHING, {"offset": 0}, LETTER),
     row(f"POST {STREAM}/dismiss", REFUSED, rows.NOTHING, {"offsets": [0]}, LETTER),

@@ -388,6 +388,7 @@ NOT_COMPARED = {
         GET /v1/streams/{stream}/hints, GET /v1/indexes, GET /v1/streams/{stream}/indexes,
         GET /v1/streams/{stream}/indexes/{index}, PUT /v1/streams/{stream}/indexes/{index},
         DELETE /v1/streams/{stream}/indexes/{index},
+        GET /v1/streams/{stream}/trims,
         GET /v1/groups, GET /v1/clients, POST /v1/tokens""",
     "it handles the stored form of each partition": """
         cute backup restore-stream, cute stream digest, cute stream trim,
