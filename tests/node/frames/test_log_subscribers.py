@@ -114,7 +114,7 @@ async def test_token_gets_only_its_streams_until_it_is_revoked(start_node, tmp_p
     token = await log.create_token("reader", "read", streams=["orders"], groups=["mine"])
     async with log, door(node.config.http) as end:
         await end.frame()
-        end.send(frame(0, frames.TOKEN, token.secret.encode()))
+        end.send(frame(0, frames.TOKEN, token.encode()))
         await end.frame()
         for query in "streams=orders,secret", "streams=orders&group=theirs":
             end.send(follow_log(f"{query}&after=1"))
