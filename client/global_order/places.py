@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from itertools import takewhile
-from typing import NamedTuple
 
 from ...common.partitions import stored_name
 from ..models.streams import Page
 from ..record import Record
 
 
-class Place(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Place:
     """A position in a topic's commit order, as a bound of a range.
 
     Unlike a cursor, it says nothing about what a reader has had, and cannot be stored.

@@ -117,10 +117,12 @@ class FollowPlan(NamedTuple):
         timestamp: int | None = None,
         stream_id: str | None = None,
     ) -> AsyncGenerator[Page]:
-        options = {"on_gap": self.on_gap, "append_time": self.append_time, **self.filters}
-        follow = partial(follow_pages, client, stream, **options)
+        follow: ReadPages = partial(
+            follow_pages, on_gap=self.on_gap, append_time=self.append_time, **self.filters
+        )
+        pages = follow(client, stream, start, timestamp=timestamp, stream_id=stream_id)
         try:
-            async with aclosing(follow(start, timestamp=timestamp, stream_id=stream_id)) as pages:
+            async with aclosing(pages):
                 async for page in pages:
                     yield page
         except PartitionRequired:  # the stream has grown since the offset was found
@@ -128,7 +130,7 @@ class FollowPlan(NamedTuple):
                 raise
             empty = await client.read_page(public_name(stream), until=0, stream_id=stream_id)
             cursor = replace(empty, stream=stream, next_offset=start).cursor
-            async with aclosing(follow(cursor)) as pages:
+            async with aclosing(follow(client, stream, cursor)) as pages:
                 async for page in pages:
                     yield page
 

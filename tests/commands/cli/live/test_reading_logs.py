@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from cute_logger.client import AsyncClient, Gap, Record, UnknownStream
+from cute_logger.client import AsyncClient, Gap, Record, TxAppend, UnknownStream
 from cute_logger.client.errors import ClusterUnreachable
 from cute_logger.commands.cli.reading.line_format import as_lines
 from cute_logger.commands.reading.follow import FollowPlan
@@ -112,8 +112,9 @@ async def test_the_manuals_four_commands_work_without_indexes(shell: Shell) -> N
 
 async def test_every_command_takes_the_same_filter(shell: Shell) -> None:
     await shell.log.create_stream("topic", partitions=2)
-    for number, name in enumerate(["topic", "topic@1"]):
-        await shell.log.produce(name, [line(n, shell.first_ms) for n in range(number, COUNT, 2)])
+    await shell.log.transact(
+        [TxAppend(f"topic@{n % 2}", [line(n, shell.first_ms)]) for n in range(COUNT)]
+    )
     await shell.log.create_index("topic", "service", "value:/service")
     for words, wanted in {
         "service=pay level!=INFO or n=1": "1 17 47",
