@@ -67,6 +67,7 @@ class LogSubscriber(Subscriber):
         """The Raft index up to which it has read, and the `next` of the last page it has sent."""
         self._sent_state: Hashable = None
         """The other facts in that page, a change of which the client has to learn."""
+        self._beat_s = min(codec.BEAT_S, query.wait_ms / 1000 or codec.BEAT_S)
         self._beat_at = 0.0
         super().__init__(context, follow, query.streams.replace(", ", ",").split(","), on_end)
 
@@ -101,7 +102,7 @@ class LogSubscriber(Subscriber):
                 page.budget.release()
                 self.push(payload)
                 self._sent_position, self._sent_state = page.next, state
-                self._beat_at = asyncio.get_running_loop().time() + codec.BEAT_S
+                self._beat_at = asyncio.get_running_loop().time() + self._beat_s
         finally:
             page.budget.release()
         self._position = page.next

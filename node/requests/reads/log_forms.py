@@ -150,18 +150,19 @@ def encode_log_page(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
     numbers: dict[int, int] = {}
     names: list[tuple[str, str]] = []
     parts: list[tuple[int, int, int, int, int, object]] = []
-    for stream, name, entry, batch_number, base, timestamp, records, body in pieces:
+    for piece in pieces:
+        stream, base = piece.stream, piece.base_offset
         number = numbers.setdefault(stream.id, len(numbers))
         if number == len(names):
-            names.append((name, stream.identity))
+            names.append((piece.name, stream.identity))
         rows: object
-        if body is not None:
-            rows = msgspec.Raw(body)
+        if piece.body is not None:
+            rows = msgspec.Raw(piece.body)
         else:
             rows = [
                 (each.key, each.value, each.headers or None, each.timestamp, each.offset - base)
-                for each in records
+                for each in piece.records
             ]
-        parts.append((number, entry, batch_number, base, timestamp, rows))
+        parts.append((number, piece.entry, piece.number, base, piece.timestamp, rows))
     fields = msgspec.structs.asdict(page) | {"names": names, "parts": parts, "records": UNSET}
     return msgspec.msgpack.encode({field: at for field, at in fields.items() if at is not UNSET})
