@@ -123,7 +123,7 @@ async def test_tail_that_keeps_up_has_no_gap(node, log, topic):
 async def test_node_whose_files_lag_behind_a_pass_serves_no_such_reader(
     node, log, topic, monkeypatch
 ):
-    """It would return a value to a reader that began too late to get a gap for its tombstone."""
+    """Such a node has values whose tombstones a later reader gets no gap for."""
     end = await delete(log)
     await compact(node, log, keeps_tombstones=True)
     ids = {each.id for each in node.replica.topics.partitions("t")}
