@@ -31,7 +31,7 @@ from .global_order.source import NodePages
 from .host.loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from .host.uptime import uptime_s
 from .models.log import LogPage
-from .older_nodes.tombstones import without_tombstones
+from .older_nodes.tombstones import level_refusal, refuses_tombstones
 from .older_nodes.trims import table_refusal
 from .record import Record
 from .table_contents import Contents
@@ -275,7 +275,8 @@ class Follower:
         try:
             return await self._read_page(position.for_request())
         except Refused as refusal:
-            without_tombstones(position, refusal)  # older nodes: raises if they are the cause
+            if refuses_tombstones(refusal):
+                raise level_refusal(str(position.streams)) from None
             raise
 
     async def _read_to_end(self, position: LogOptions, newest: dict[bytes, Record]) -> LogOptions:

@@ -6,7 +6,8 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 from operator import attrgetter
-from typing import NamedTuple
+
+import msgspec
 
 from ...common.partitions import public_name
 from ..record import Record
@@ -14,7 +15,7 @@ from ..record import Record
 _place_of = attrgetter("stream", "offset")
 
 
-class _SkippedGap(NamedTuple):
+class _SkippedGap(msgspec.Struct, frozen=True):
     end: int
     count: int
     """The count that must be done before the gap's end is committed."""

@@ -16,7 +16,7 @@ from ..host.loggers import get_logger
 from ..models.cursors import Cursor, parse_cursor
 from ..models.log import LogPage, stream_number
 from ..models.streams import Page
-from ..older_nodes.tombstones import without_tombstones
+from ..older_nodes.tombstones import refuses_tombstones
 from ..tail.tail import OnGap
 from .calls import LogCalls
 from .options import LogOptions
@@ -127,7 +127,7 @@ class CursorCalls(LogCalls, StreamCalls, ReadCalls):
             try:
                 page = await self._node_page(replace(probe, needs_tombstones=True), timeout)
             except InvalidRequest as refusal:
-                if without_tombstones(replace(probe, needs_tombstones="if_known"), refusal):
+                if refuses_tombstones(refusal):
                     return True  # older nodes cannot tell
                 raise
             return any(gap.why == "compacted" for gap in page.gaps)

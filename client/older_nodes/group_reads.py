@@ -3,16 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from ..aio.concurrency import for_each
 from ..errors import InvalidRequest
-
-if TYPE_CHECKING:
-    from ..global_order.options import LogOptions
-    from ..models.log import LogPage
-    from ..record import Record
+from ..record import Record
 
 _TIME_MIN = 10**11
 """Earliest time in ms that a node does not take for seconds."""
@@ -23,8 +17,7 @@ def refuses_group(refusal: InvalidRequest) -> bool:
 
 
 async def index_by_time(
-    node_page: Callable[[LogOptions], Awaitable[LogPage]],
-    options: LogOptions,
+    index_before: Callable[[int], Awaitable[int]],
     applied: int,
     partitions: Iterable[str],
     next_record: Callable[[str], Awaitable[Record | None]],
@@ -32,6 +25,7 @@ async def index_by_time(
     """Return a Raft index before each partition's `next_record`, and at most `applied`.
 
     It is exact if the timestamps ascend; otherwise the consumer rereads committed records.
+    `index_before` returns the Raft index before the first record at or after a time.
     """
     times: list[int] = []
 
@@ -44,5 +38,4 @@ async def index_by_time(
         return applied
     if min(times) < _TIME_MIN:
         return 0
-    probe = replace(options, until=0, timestamp=min(times), wait_ms=0)
-    return min(applied, (await node_page(probe)).after)
+    return min(applied, await index_before(min(times)))

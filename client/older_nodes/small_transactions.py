@@ -6,20 +6,19 @@ crash, its successor still repeats no record without the later ones.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import batched
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...common.transactions import COMMITS_MAX, OLDER_COMMITS_MAX
 from ..errors import InvalidRequest, Refused
 from ..protocol import wire
+from ..record import Record
+from ..transport.caller import ClusterCaller
 from ..transport.calls.call import Call
-
-if TYPE_CHECKING:
-    from ..api.base import Calls
-    from ..record import Record
+from ..transport.calls.retry import Attempts
 
 _LEVEL = 11
 _RECHECK_S = 30.0
@@ -42,8 +41,11 @@ def with_needed_level(refusal: Refused, commit_count: int) -> Refused:
 class CommitLimit:
     """One consumer's knowledge of whether a transaction can cover all its partitions."""
 
-    def __init__(self, log: Calls) -> None:
-        self._log = log
+    def __init__(
+        self, caller: ClusterCaller, new_attempts: Callable[[float | None], Attempts]
+    ) -> None:
+        self._caller = caller
+        self._new_attempts = new_attempts
         self.applies = False
         """True if the topic has more partitions than a transaction may have commits."""
         self._is_lifted = False
@@ -56,7 +58,7 @@ class CommitLimit:
         self.applies = True
         if monotonic() >= self._checked_at + _RECHECK_S:
             call = Call("GET", wire.build_path("v1", "cluster"))
-            level = await self._log._caller.call(call, self._log._new_attempts(None), _level_from)
+            level = await self._caller.call(call, self._new_attempts(None), _level_from)
             self._checked_at, self._is_lifted = monotonic(), level >= _LEVEL
             self.applies = not self._is_lifted
 

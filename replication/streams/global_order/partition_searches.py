@@ -134,7 +134,7 @@ class PartitionSearch(ABC):
         def point_of(value: bytes, offset: int, is_above: bool) -> Point:
             if (known := positions.get(offset)) is None:  # trimmed, like all below it
                 return value, BEGINNING
-            return value, GlobalPosition(known.index, known.number, stream.id, offset + is_above)
+            return value, GlobalPosition(known.entry, known.number, stream.id, offset + is_above)
 
         # An offset that compaction has emptied has the position of a later record, hence `further`.
         for record, value in zip(page.records, values, strict=True):

@@ -15,7 +15,7 @@ _base_offset = attrgetter("base_offset")
 class Place(NamedTuple):
     """A Raft entry, the number of a batch in it, and that batch's append time in ms."""
 
-    index: int
+    entry: int
     number: int
     append_time: int = 0
 
