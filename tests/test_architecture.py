@@ -67,7 +67,7 @@ def test_tour_names_only_what_its_files_define() -> None:
         ("replication/raft", "replication/raft"),
         (
             "client",
-            "client/api client/consumer client/work client/global_order"
+            "client/api client/consumer client/work client/global_order client/older_nodes"
             " client client/producer client/aio client/blocking client/host"
             " client/parameters client/values"
             " client/transport client/transport/calls client/transport/links"
