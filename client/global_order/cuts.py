@@ -10,9 +10,10 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ...common.partitions import public_name
+from ...common.partitions import is_global_order, public_name, topic_of
 from ..aio.concurrency import for_each
 from ..api.listings import list_streams
+from ..older_nodes.small_transactions import CommitLimit
 from ..protocol import wire
 from ..transport.calls.call import Call
 from ..transport.calls.freshness import Freshness
@@ -61,6 +62,16 @@ async def offsets_at_time(
 
     await for_each([name for name in ends if name not in offsets], search, _SEARCHES_AT_ONCE)
     return ends | offsets
+
+
+async def atomic_parts(log: Calls, offsets: dict[str, int]) -> list[dict[str, int]]:
+    """Split offsets by stream into transactions, so that a group is never between two cuts."""
+    topics: dict[str, dict[str, int]] = {}
+    for name, offset in offsets.items():
+        topics.setdefault(name if is_global_order(name) else topic_of(name), {})[name] = offset
+    limit = CommitLimit(log._caller, log._new_attempts)
+    await limit.refresh(max(map(len, topics.values()), default=0))
+    return [part for own in topics.values() for part in limit.parts(own)]
 
 
 async def _position_of(read: ReadPages, options: LogOptions) -> tuple[int, int]:

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from ...client.errors import BeyondHighWatermark, LeaseLost, UnknownGroup
-from ...client.global_order.cuts import offsets_at_time
+from ...client.global_order.cuts import atomic_parts, offsets_at_time
 from ...client.internal import most_lagging_groups, require_latest_state
+from ...client.models.groups import TxCommit
 from ...common.partitions import (
     is_bare,
     is_global_order,
@@ -236,18 +237,34 @@ def _unmoved_patterns(positions: Iterable[str], moved: Collection[str]) -> list[
 
 
 async def apply_move(client: AsyncClient, plan: MovePlan) -> Outcome:
-    """Commit the planned offsets. Raises LeaseLost, before any commit, if a consumer runs."""
-    plan.check()
-    moves = {move.stream: move for move in plan.moves}
+    """Commit the planned offsets, those of each topic atomically.
 
-    async def commit(name: str) -> None:
-        move = moves[name]
-        partition = public_name(name)
+    Raises LeaseLost, before any commit, if a consumer runs.
+    """
+    plan.check()
+    ids = {move.stream: move.stream_id for move in plan.moves}
+    offsets = {move.stream: move.offset for move in plan.moves}
+    parts = {next(iter(part)): part for part in await atomic_parts(client, offsets)}
+
+    async def commit(first: str) -> None:
+        commits = [
+            TxCommit(plan.group, public_name(name), offset, None, ids[name], plan.metadata)
+            for name, offset in parts[first].items()
+        ]
+        if len(commits) > 1:
+            await client.transact(commits=commits)
+            return
+        [only] = commits  # this request is also refused beside a Kafka member
         await client.commit_offset(
-            plan.group, partition, move.offset, stream_id=move.stream_id, metadata=plan.metadata
+            only.group, only.stream, only.offset, stream_id=only.stream_id, metadata=only.metadata
         )
 
-    return await apply_each(commit, moves)
+    outcome = await apply_each(commit, parts)
+    return Outcome(
+        sorted(name for first in outcome.done for name in parts[first]),
+        {name: reason for first, reason in outcome.failed.items() for name in parts[first]},
+        {name: reason for first, reason in outcome.unknown.items() for name in parts[first]},
+    )
 
 
 async def check_commit(
@@ -276,7 +293,7 @@ async def check_commit(
 async def kafka_conflict(client: AsyncClient, group: str, streams: Iterable[str]) -> str | None:
     """Describe the group's Kafka members if it subscribes to, or has offsets in, one of `streams`.
 
-    A node refuses each commit beside them; this check keeps a move from being partial.
+    A node refuses a single commit beside them, but not a transaction.
     """
     topics = {topic_of(name) for name in streams if not is_global_order(name)}
     for topic in sorted(topics):

@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.commands.admin.group_moves import apply_move, plan_move_to_time
+from cute_logger.common.transactions import OLDER_COMMITS_MAX
+from cute_logger.replication.levels import BASE_LEVEL
 from support.command import cute_here
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
@@ -32,3 +35,26 @@ async def test_move_includes_older_records_of_later_commits(url, words, position
         done = await cute_here("group", "commit", "g", *words, "--server", url)
         assert done.code == 0, done.stderr
         assert [await log.committed_offset("g", name) for name in names] == expected
+
+
+async def test_topic_moves_as_a_whole_or_not_at_all(url):
+    names = ["orders@0", "orders@1", "orders@2", "stock"]
+    async with AsyncClient(url) as log:
+        await log.create_stream("orders", partitions=3)
+        await log.create_stream("stock")
+        for name in names:
+            await log.produce(name, "x")
+            await log.commit_offset("g", name, 1)
+        plan = await plan_move_to_time(log, "g", None, 0)
+        await log.lease("g", "orders@1", ttl_ms=3_600_000)
+        outcome = await apply_move(log, plan)
+        assert ([*outcome.failed], outcome.done) == (names[:3], ["stock"])
+        assert [await log.committed_offset("g", name) for name in names] == [1, 1, 1, 0]
+
+
+async def test_large_topic_moves_in_parts_below_the_level(start_node):
+    node = await start_node(feature_level_max=BASE_LEVEL)
+    async with AsyncClient(node.config.http_url, timeout=120) as log:
+        await log.create_stream("orders", partitions=OLDER_COMMITS_MAX + 1)
+        outcome = await apply_move(log, await plan_move_to_time(log, "g", "orders", 0))
+        assert len(outcome.done) == len((await log.group("g")).streams) == OLDER_COMMITS_MAX + 1

@@ -226,6 +226,7 @@ async def test_way_back_is_printed_if_the_outcome_is_unknown(log, shell, url, mo
         raise OutcomeUnknown("timed out")
 
     monkeypatch.setattr(AsyncClient, "commit_offset", time_out)
+    monkeypatch.setattr(AsyncClient, "transact", time_out)
     for words in ("s@1 latest", "-1h --all --json"):
         done = await shell(f"group commit g {words}")
         assert done.code == 3
