@@ -10,6 +10,8 @@ import pytest
 
 from cute_logger.client import (
     AsyncClient,
+    ConditionFailed,
+    Gap,
     InvalidRequest,
     LeaseLost,
     OutcomeUnknown,
@@ -203,6 +205,46 @@ async def test_free_partition_is_taken_without_a_record(log) -> None:
         await until(lambda: "orders@4" in orders._held.leases)
         orders.stop()
         await waiting
+
+
+@pytest.mark.parametrize("on_gap", ["raise", "skip"])
+async def test_trim_passes_a_running_consumer(log, monkeypatch, on_gap) -> None:
+    monkeypatch.setattr(calls, "PAGE_RECORDS", 2)
+    await append(log, [0, 1, 2, 3, 2, 0, 3])
+    async with log.consume("orders", on_gap=on_gap, until_empty=True, **GROUP) as orders:
+        assert numbers(await orders.batch(2)) == [0, 1]
+        await log.trim("orders@1", 1)  # only what it has had
+        assert numbers(await orders.batch(2)) == [2, 3]
+        await log.trim("orders@2", 2)
+        if on_gap == "raise":
+            with pytest.raises(Gap, match="orders@2"):
+                await anext(orders)
+        else:
+            assert numbers([record async for record in orders]) == [5, 6]
+    assert await offsets(log) == ([1, 1, 1, 1] if on_gap == "raise" else [2, 1, 2, 2])
+
+
+async def test_start_is_read_on_a_node_that_has_applied_the_leases(log, page_requests) -> None:
+    """Another node may have the group's offsets from before a rewind."""
+    await append(log, [1])
+    async with log.consume("orders", **GROUP) as orders:
+        await anext(orders)
+        granted = max(lease.index for lease in orders._held.leases.values())
+    assert (page_requests[0].group, page_requests[0].min_index) == ("g", granted)
+
+
+async def test_late_commit_changes_no_partition(log) -> None:
+    await append(log, [0, 1] * 2)
+    async with log.consume("orders", **GROUP) as orders:
+        await orders.batch(3)
+        await orders.transact()
+        late = orders._held.commits_of({"orders@1": 2, "orders@0": 1})
+        with pytest.raises(ConditionFailed):
+            await log.transact(commits=late)
+    await log.commit_offset("g", "orders@0", 0)
+    with pytest.raises(LeaseLost):
+        await log.transact(commits=late)
+    assert await offsets(log) == [0, 1, 0, 0]
 
 
 async def test_token_of_one_topic_suffices(start_node, tmp_path, monkeypatch) -> None:

@@ -11,10 +11,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from cute_logger.client import AsyncClient, Gap, Record, UnknownStream
+from cute_logger.client import AsyncClient, Gap, Record, TxAppend, Unauthenticated, UnknownStream
 from cute_logger.client.global_order import pushed_log
 from cute_logger.client.global_order.source import NodePages
+from cute_logger.client.models import log as log_models
 from cute_logger.client.models.log import LogPage, log_page_from
+from cute_logger.client.transport.links import framed
 from cute_logger.common import frames
 from cute_logger.node.frames import log_subscribers, responses
 from support.door import PROBLEM, Frame, door, frame
@@ -126,6 +128,38 @@ async def test_token_gets_only_its_streams_until_it_is_revoked(start_node, tmp_p
             assert not page_of(came).records
 
 
+async def test_pushed_tail_raises_once_its_token_is_revoked(start_node, tmp_path) -> None:
+    (path := tmp_path / "root").touch(mode=0o600)
+    path.write_text("the-root-token")
+    node = await start_node(root_token_file=str(path))
+    async with AsyncClient([node.config.http_url], token="the-root-token") as log:
+        await log.create_stream("orders", partitions=2)
+        await log.produce("orders@0", "first")
+        token = await log.create_token("reader", "read", streams=["orders"], groups=[])
+        async with AsyncClient([node.config.http_url], token=token) as reader:
+            pages = reader.tail_log_pages("orders")
+            await anext(pages)
+            following = asyncio.ensure_future(anext(pages))
+            await until(lambda: subscribers(node), "the subscription")
+            await log.revoke_token("reader")
+            with pytest.raises(Unauthenticated):
+                await following
+
+
+async def test_stalled_tail_gets_no_more_than_its_credit_and_then_a_gap(node, log, monkeypatch):
+    monkeypatch.setattr(framed, "CREDIT_BYTES", 4000)
+    async with aclosing(await pushed_tail(log)) as pages:
+        [subscriber] = subscribers(node)
+        await log.produce("orders@0", b"x" * 5000)
+        await until(lambda: not subscriber.has_room, "the end of the credit")
+        await log.produce("orders@1", "removed")
+        await log.produce("orders@0", "later")
+        await log.trim("orders@1", 2)
+        assert values(await anext(pages)) == [b"x" * 5000]
+        with pytest.raises(Gap, match="orders@1"):
+            await anext(pages)
+
+
 @pytest.mark.quick
 async def test_tail_polls_once_and_joins_the_pages_that_wait(node, log, polls) -> None:
     async with aclosing(await pushed_tail(log)) as pages:
@@ -161,6 +195,28 @@ async def test_tail_polls_for_an_entry_that_exceeds_a_frame(node, log, monkeypat
         await until(lambda: subscribers(node), "a new subscription")
         await log.produce("orders@1", "small")
         assert values(await following) == [b"small"]
+
+
+async def test_tail_polls_for_the_rest_of_an_entry_that_it_has_split(
+    node, log, monkeypatch
+) -> None:
+    monkeypatch.setattr(log_models, "ENTRY_BYTES_MAX", 0)
+    async with aclosing(log.tail_log("orders")) as records:
+        await anext(records)
+        following = asyncio.ensure_future(anext(records))
+        await until(lambda: subscribers(node), "the subscription")
+        await log.transact([TxAppend("orders@0", "a"), TxAppend("orders@1", "b")])
+        await log.produce("orders@0", "c")
+        assert [(await following).value, (await anext(records)).value] == [b"a", b"b"]
+
+
+async def test_tail_leaves_a_node_whose_heartbeats_show_a_lag(node, log, monkeypatch, polls):
+    async with aclosing(await pushed_tail(log)) as pages:
+        monkeypatch.setattr(pushed_log, "LAG_MS_MAX", -1)
+        following = asyncio.ensure_future(anext(pages))
+        await until(lambda: len(polls) == 2, "a poll")
+        await log.produce("orders@0", "third")
+        assert values(await following) == [b"third"]
 
 
 async def test_tail_that_falls_behind_polls_for_larger_pages(node, log, monkeypatch, polls) -> None:
