@@ -1,4 +1,4 @@
-"""A time as a cut through a topic's order of commits, expressed as an offset in each partition.
+"""A cut through a topic's order of commits, expressed as an offset in each partition.
 
 Timestamps need not ascend. So each partition's own first record of that time would be no cut: a
 reader could get a key's old value from one partition, without the newer value from another.
@@ -6,8 +6,10 @@ reader could get a key's old value from one partition, without the newer value f
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import replace
+from math import inf
 from typing import TYPE_CHECKING
 
 from ...common.partitions import is_global_order, public_name, topic_of
@@ -17,12 +19,14 @@ from ..older_nodes.small_transactions import CommitLimit
 from ..protocol import wire
 from ..transport.calls.call import Call
 from ..transport.calls.freshness import Freshness
+from .calls import PAGE_RECORDS
 from .options import LogOptions
 from .pages import LogPages
 from .source import NodePages
 
 if TYPE_CHECKING:
     from ..api.base import Calls
+    from ..record import Record
     from ..tail.tail import OnGap
     from .pages import ReadPages
 
@@ -40,14 +44,56 @@ async def offsets_at_time(
     holes in history, and to records that are removed during the search.
     """
     read = read or NodePages(log._caller, log._timeout).log_pages
-    current = LogOptions(topic, consistency="linearizable", splits_entries=True)
-    probe = replace(current, timestamp=since, limit=1, max_bytes=1)
+    probe = replace(_current(topic), timestamp=since, limit=1, max_bytes=1)
     after, began = await _position_of(read, probe)
+    return await _offsets_at(
+        log, topic, read, after, began, lambda record: record.timestamp >= since, on_gap
+    )
+
+
+async def offsets_of_last(log: Calls, topic: str, count: int) -> dict[str, int]:
+    """Return the offsets, by partition, of the topic's last `count` records; `count` > 0."""
+    read = NodePages(log._caller, log._timeout).log_pages
+    options = replace(_current(topic), order="desc", limit=min(count, PAGE_RECORDS))
+    after, began, firsts = None, 0, dict[str, int]()
+    async with aclosing(LogPages(read, options, "skip").pages_to_end()) as pages:
+        async for page in pages:
+            if after is None:
+                after, began = page.until, page.began
+            for record in page.records[:count]:
+                after, firsts[public_name(record.stream)] = record.index - 1, record.offset
+            if (count := count - len(page.records)) <= 0:
+                break
+    assert after is not None
+
+    def is_among_last(record: Record) -> bool:
+        return not firsts or record.offset >= firsts.get(public_name(record.stream), inf)
+
+    return await _offsets_at(log, topic, read, after, began, is_among_last, "skip")
+
+
+def _current(topic: str) -> LogOptions:
+    return LogOptions(topic, consistency="linearizable", splits_entries=True)
+
+
+async def _offsets_at(
+    log: Calls,
+    topic: str,
+    read: ReadPages,
+    after: int,
+    began: int,
+    is_beyond: Callable[[Record], bool],
+    on_gap: OnGap,
+) -> dict[str, int]:
+    """Return the offsets of a cut in the entry that follows the Raft index `after`.
+
+    It lies before the entry's first record that `is_beyond` it, or else at the entry's end.
+    """
     # The ends are listed in steps, and so are no cut. But an end is right for a partition in which
     # a later read finds no record beyond the cut.
     ends = await _high_watermarks(log, topic, after)
-    reader = LogPages(read, replace(current, after=after, began=began), on_gap)
-    offsets, read_to = await _first_offsets(reader, after + 1, since)
+    reader = LogPages(read, replace(_current(topic), after=after, began=began), on_gap)
+    offsets, read_to = await _first_offsets(reader, after + 1, is_beyond)
     if read_to is None:
         return ends | offsets
 
@@ -89,7 +135,7 @@ async def _high_watermarks(log: Calls, topic: str, min_index: int) -> dict[str, 
 
 
 async def _first_offsets(
-    reader: LogPages, entry: int, since: int
+    reader: LogPages, entry: int, is_beyond: Callable[[Record], bool]
 ) -> tuple[dict[str, int], int | None]:
     """Read at least the `entry` in which the cut lies, and return the first offsets beyond the cut.
 
@@ -99,7 +145,7 @@ async def _first_offsets(
     async with aclosing(reader.pages_to_end()) as pages:
         async for page in pages:
             for record in page.records:
-                if offsets or record.timestamp >= since or record.index != entry:
+                if offsets or is_beyond(record) or record.index != entry:
                     offsets.setdefault(public_name(record.stream), record.offset)
             if page.more and page.within is None and page.next >= entry:
                 return offsets, page.next

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from ...client.errors import BeyondHighWatermark, LeaseLost, UnknownGroup
-from ...client.global_order.cuts import atomic_parts, offsets_at_time
+from ...client.global_order.cuts import atomic_parts, offsets_at_time, offsets_of_last
 from ...client.internal import most_lagging_groups, require_latest_state
 from ...client.models.groups import TxCommit
 from ...common.partitions import (
@@ -145,6 +145,14 @@ async def plan_move_to_time(
     uncovered = await _partly_covered(client, names) if stream is None else []
     plan = await plan_move(client, group, await _offsets_at(client, names, uncovered, timestamp))
     return replace(plan, uncovered=uncovered)
+
+
+async def plan_move_in_topic(client: AsyncClient, group: str, topic: str, start: int) -> MovePlan:
+    """Plan a move to a topic's beginning with 0, or with -N to its last N records."""
+    await require_latest_state(client)
+    offsets = await offsets_of_last(client, topic, -start) if start else {}
+    names = await partition_names(client, topic)
+    return await plan_move(client, group, {name: offsets.get(name, 0) for name in names})
 
 
 async def _offsets_at(

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict, replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import click
 
@@ -32,6 +32,7 @@ from ...admin.group_moves import (
     check_commit,
     offset_at,
     plan_move,
+    plan_move_in_topic,
     plan_move_to_time,
 )
 from ...admin.mistaken_names import find_group
@@ -134,7 +135,8 @@ async def commit(
     The position is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest
     or latest. In the global order, such as '@orders-*', a number is the last processed Raft index.
 
-    On a topic, a time covers all partitions. An offset belongs to one, such as orders@0.
+    On a topic, a time, 0 and a negative number cover all partitions. Any other offset belongs to
+    one, such as orders@0.
 
     A time can also move a group forward, past unread records and open jobs. The command then
     warns, and prints the commit that returns to them.
@@ -162,18 +164,18 @@ async def commit(
             if not (is_all or is_dry):
                 await _commit_one(client, name, stream, position, lease, as_json=as_json)
                 return 0
-            if is_all:
-                plan = await plan_move_to_time(client, name, scope, position.timestamp or 0)
+            if is_all and position.timestamp is not None:
+                plan = await plan_move_to_time(client, name, scope, position.timestamp)
+            elif is_all:
+                plan = await plan_move_in_topic(client, name, stream, position.offset or 0)
             else:
                 await require_latest_state(client)
                 offset = await _resolve_offset(client, stream, position)
                 plan = await plan_move(client, name, {stream: offset})
             has_position = any(move.old_offset is not None for move in plan.moves)
             _require_effect(name, stream, plan.unmoved_patterns, has_position=has_position)
-            await map_concurrently(
-                lambda move: _check_removed_records(client, move.stream, move.offset, position),
-                plan.moves,
-            )
+            offsets = {move.stream: move.offset for move in plan.moves}
+            await _check_removed_records(client, offsets, position)
             if is_dry:
                 _preview(plan, position, as_json=as_json)
                 code = 0
@@ -263,7 +265,7 @@ async def _covers_topic(
     client: AsyncClient, group: str, stream: str, position: Position, lease: int | None
 ) -> bool:
     """Return whether the move is one of a whole topic. Raises PartitionRequired if it cannot be."""
-    if position.timestamp is not None and lease is None:
+    if (position.offset or 0) <= 0 and lease is None:
         return await is_topic(client, stream)
     with advising_partition(partial(_offset_advice, group, position)):
         await require_partition(client, stream)
@@ -271,10 +273,10 @@ async def _covers_topic(
 
 
 def _offset_advice(group: str, position: Position, partition: str) -> str:
-    if position.offset is None:
+    if (position.offset or 0) <= 0:
         return f"a lease is on one partition, such as {partition}"
     command = advised_command("group commit", [group, partition, str(position.offset)])
-    return f"a time, earliest or latest covers all partitions. For the first: {command}"
+    return f"a time, earliest, latest, 0 or -N covers all partitions. For the first: {command}"
 
 
 @asynccontextmanager
@@ -309,7 +311,7 @@ async def _commit_one(
         has_position = checked.origin is not None and checked.origin.old_offset is not None
         _require_effect(name, stream, checked.unmoved_patterns, has_position=has_position)
     offset = await _resolve_offset(client, stream, position)
-    await _check_removed_records(client, stream, offset, position)
+    await _check_removed_records(client, {stream: offset}, position)
     try:
         receipt = await client.commit_offset(name, stream, offset, lease=lease)
     except OutcomeUnknown:
@@ -392,15 +394,26 @@ async def _resolve_offset(client: AsyncClient, stream: str, position: Position) 
 
 
 async def _check_removed_records(
-    client: AsyncClient, stream: str, offset: int, position: Position
+    client: AsyncClient, offsets: dict[str, int], position: Position
 ) -> None:
     """Raise InvalidRequest if a trim has removed records of the time that a group moves to.
 
     The start `earliest`, and records that retention has removed, get at most a warning.
     """
     since = position.timestamp
-    if not offset or since is None or since >= END_MS:
+    if since is None or since >= END_MS:
         return
+    streams = [stream for stream, offset in offsets.items() if offset]
+    found = await map_concurrently(lambda stream: _gap_since(client, stream, since), streams)
+    if gaps := [gap for gap in found if gap is not None]:
+        # The time that this one advises suits all streams.
+        gap = max(gaps, key=lambda each: cast("int", each.facts.get("trimmed_until", 0)))
+        raise InvalidRequest(
+            f"the group was not moved, because {gap}. For the retained records, use earliest"
+        ) from gap
+
+
+async def _gap_since(client: AsyncClient, stream: str, since: int) -> Gap | None:
     advice = "commit the offset 0 instead, and consume with HistoryClient"
     results = partial_results(client)
     try:
@@ -412,8 +425,7 @@ async def _check_removed_records(
             starts = {stream: (await client.stream(public_name(stream))).log_start_offset}
             await results.check(stream, starts, (since, None), advice)
     except Gap as gap:
-        raise InvalidRequest(
-            f"the group was not moved, because {gap}. For the retained records, use earliest"
-        ) from gap
+        return gap
     except CuteError:  # a token can move a group without the right to read
-        return
+        pass
+    return None

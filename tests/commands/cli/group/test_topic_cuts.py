@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, Record, TxAppend
 from cute_logger.commands.admin.group_moves import apply_move, plan_move_to_time
+from cute_logger.common.moments import moment_text
 from cute_logger.common.transactions import OLDER_COMMITS_MAX
 from cute_logger.replication.levels import BASE_LEVEL
 from support.command import cute_here
@@ -35,6 +36,40 @@ async def test_move_includes_older_records_of_later_commits(url, words, position
         done = await cute_here("group", "commit", "g", *words, "--server", url)
         assert done.code == 0, done.stderr
         assert [await log.committed_offset("g", name) for name in names] == expected
+
+
+async def test_zero_is_the_beginning_and_a_negative_number_counts_back(url):
+    async with AsyncClient(url) as log:
+
+        async def unread_after(position: int) -> list[int]:
+            done = await cute_here("group", "commit", "g", "orders", str(position), "--server", url)
+            assert done.code == 0, done.stderr
+            async with log.consume("orders", group="g", until_empty=True) as records:
+                return [int(record.value) async for record in records]
+
+        await log.create_stream("orders", partitions=4)
+        assert await unread_after(-1) == []
+        await log.produce("orders@2", ["0", "1"])
+        await log.transact([TxAppend("orders@0", ["2", "3"]), TxAppend("orders@1", ["4", "5"])])
+        await log.produce("orders@0", "6")
+        for position in 0, -1, -2, -4, -6, -99:
+            assert await unread_after(position) == [*range(7)][position:]
+        await log.trim("orders@2", 1)
+        await cute_here("group", "commit", "g", "orders", "0", "--server", url)
+        assert await log.committed_offset("g", "orders@2") == 0  # for a replay of history
+
+
+async def test_refusal_names_a_time_that_no_trim_has_cut(url):
+    async with AsyncClient(url) as log:
+        await log.create_stream("orders", partitions=3)
+        for number, seconds in enumerate([10, 30, 20]):
+            await log.produce(f"orders@{number}", Record(b"x", timestamp=BASE_MS + seconds * 1000))
+            await log.trim(f"orders@{number}", 1)
+    whole_from = BASE_MS + 30_001
+    done = await cute_here("group", "commit", "g", "orders", str(BASE_MS), "--server", url)
+    assert (done.code, moment_text(whole_from, exact=True) in done.stderr) == (1, True)
+    done = await cute_here("group", "commit", "g", "orders", str(whole_from), "--server", url)
+    assert done.code == 0
 
 
 async def test_topic_moves_as_a_whole_or_not_at_all(url):
