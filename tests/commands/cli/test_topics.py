@@ -88,7 +88,7 @@ async def test_get_goes_by_commits(client, shell) -> None:
     ("line", "advice"),
     [
         ("group commit g NAME 1", "cute group commit g t@0 1"),
-        ("group commit g NAME -1 --dry-run", "t@0 -1"),
+        ("group commit g NAME 1 --dry-run", "t@0 1"),
         ("stream trim NAME --before 1", "cute stream trim t@0 --before 1"),
         ("stream trim NAME --before 1 --dry-run", "cute stream trim t@0 --before 1 --dry-run"),
         ("get NAME k --as-of 1", "cute get t@0 k --as-of 1"),
