@@ -11,18 +11,15 @@ from ...common.partitions import is_bare, public_name
 from ..api.read_options import ReadOptions
 from ..api.reads import ReadCalls
 from ..api.streams import StreamCalls
-from ..errors import Gap, InvalidRequest, OffsetTrimmed
-from ..host.loggers import get_logger
+from ..api.tombstone_watch import TombstoneWatch
+from ..errors import Gap, InvalidRequest, OffsetTrimmed, Refused
 from ..models.cursors import Cursor, parse_cursor
 from ..models.log import LogPage, stream_number
 from ..models.streams import Page
 from ..older_nodes.tombstones import refuses_tombstones
-from ..tail.tail import OnGap
 from .calls import LogCalls
 from .options import LogOptions
 from .source import NodePages
-
-_log = get_logger(__name__)
 
 
 def checked_cursor(stream: str, text: str) -> Cursor:
@@ -37,13 +34,6 @@ def checked_cursor(stream: str, text: str) -> Cursor:
     return cursor
 
 
-def beginning_of(start: object) -> int | None:
-    """Return the `began` of a reader's cursors; None if that is the index of its first page."""
-    if isinstance(start, Cursor):
-        return start.began
-    return 0 if isinstance(start, int) and start > 0 else None
-
-
 class TombstoneCheck:
     """The check that a reader of one partition has missed no tombstone that compaction removed."""
 
@@ -51,22 +41,32 @@ class TombstoneCheck:
         self,
         tombstones_from: Callable[[Page], Awaitable[int | None]],
         is_concerned: Callable[[], Awaitable[bool]],
-        on_gap: OnGap,
+        watch: TombstoneWatch,
     ) -> None:
         """`tombstones_from` returns that fact of the stream, as of a page or later. `is_concerned`
         returns whether the reader may have seen a value that a removed tombstone deleted.
         """
         self._tombstones_from = tombstones_from
         self._is_concerned = is_concerned
-        self._on_gap = on_gap
+        self._watch = watch
         self._is_compacted: bool | None = None
         self._checked_below = 0
 
     async def __call__(self, start: int, page: Page) -> None:
         """Check a page that was read from offset `start`. Raises Gap."""
-        has_holes = len(page.records) < page.next_offset - start
-        if not (self._is_compacted is None or (self._is_compacted and has_holes)):
-            return
+        watch, has_holes = self._watch, len(page.records) < page.next_offset - start
+        if watch.is_strict:
+            if self._is_compacted is None or (self._is_compacted and has_holes):
+                await self._check(start, page)
+        elif watch.marks and has_holes and self._is_compacted is not False:
+            if watch.began is None or watch.began >= page.index:
+                return  # nothing has been removed since the reader's first page
+            try:
+                await self._check(start, page)
+            except Refused:  # only a program that uses the cursors may be troubled
+                watch.mark()
+
+    async def _check(self, start: int, page: Page) -> None:
         end = await self._tombstones_from(page)
         self._is_compacted = end is not None
         if end is None or end <= max(start, self._checked_below):
@@ -76,11 +76,8 @@ class TombstoneCheck:
                 f"compaction has removed tombstones of {page.stream} before offset {end}, and the"
                 f" reader is at {start}: it may still hold deleted keys"
             )
-            if self._on_gap == "raise":
-                raise Gap(
-                    start, end, facts={"stream": page.stream, "why": "compacted"}, detail=detail
-                )
-            _log.warning("skipping removed tombstones: %s", detail)
+            facts = {"stream": page.stream, "why": "compacted"}
+            self._watch.report(Gap(start, end, facts=facts, detail=detail))
         self._checked_below = end
 
 
@@ -114,7 +111,7 @@ class CursorCalls(LogCalls, StreamCalls, ReadCalls):
         return await NodePages(self._caller, self._timeout).log_page(options, timeout)
 
     def _tombstone_check(
-        self, stream: str, start: Cursor, on_gap: OnGap, timeout: float | None
+        self, stream: str, watch: TombstoneWatch, timeout: float | None
     ) -> TombstoneCheck:
         name = public_name(stream)
 
@@ -123,16 +120,16 @@ class CursorCalls(LogCalls, StreamCalls, ReadCalls):
             return info.tombstones_from if info.id == page.stream_id else None
 
         async def is_concerned() -> bool:
-            probe = LogOptions(name, 1, limit=1, max_bytes=1, began=start.began)
+            probe = LogOptions(name, 1, limit=1, max_bytes=1, began=watch.began or 0)
             try:
                 page = await self._node_page(replace(probe, needs_tombstones=True), timeout)
             except InvalidRequest as refusal:
                 if refuses_tombstones(refusal):
-                    return True  # older nodes cannot tell
+                    return watch.is_strict  # older nodes cannot tell
                 raise
             return any(gap.why == "compacted" for gap in page.gaps)
 
-        return TombstoneCheck(tombstones_from, is_concerned, on_gap)
+        return TombstoneCheck(tombstones_from, is_concerned, watch)
 
     async def _has_lost(self, topic: str, cursor: Cursor, timeout: float | None) -> bool:
         """Return whether the first partition has lost a record or tombstone at the cursor's offset
@@ -140,9 +137,11 @@ class CursorCalls(LogCalls, StreamCalls, ReadCalls):
         """
         first = public_name(topic)
         empty = ReadOptions(cursor.offset, limit=1, until=0, stream_id=cursor.stream_id)
+        watch = TombstoneWatch(cursor)
+        watch.began = cursor.began
         try:
             page = await self._page(first, empty, timeout, is_exact=True)
-            await self._tombstone_check(first, cursor, "raise", timeout)(cursor.offset, page)
+            await self._tombstone_check(first, watch, timeout)(cursor.offset, page)
         except OffsetTrimmed:
             return True
         return False

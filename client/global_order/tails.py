@@ -14,13 +14,14 @@ from typing import Any, get_args
 from msgspec import structs
 
 from ...common.moments import moment_ms, parse_position
-from ..aio.iterators import ResumablePages, each_record
+from ..aio.iterators import each_record
 from ..api.read_options import PAGE_RECORDS, ReadOptions, to_epoch_ms
 from ..api.reads import PAGE_BYTES, ResumePages
 from ..api.record_filter import RecordFilter, record_filter
+from ..api.tombstone_watch import TombstoneWatch, WatchedPages, without_cursors
 from ..errors import PartitionRequired, Refused
 from ..models.cursors import Cursor, looks_like_cursor
-from ..models.streams import Page, with_beginning
+from ..models.streams import Page
 from ..parameters.arguments import (
     checked_choice,
     checked_min_index,
@@ -34,7 +35,7 @@ from ..tail.pushed_pages import PushedPages, ReadPosition
 from ..tail.tail import OnGap, Tail
 from ..transport.calls.retry import Backoff, is_retryable
 from .calls import PAGE_RECORDS as LOG_PAGE_RECORDS
-from .cursor_reads import beginning_of, checked_cursor
+from .cursor_reads import checked_cursor
 from .pages import LogPages
 from .places import Place
 from .topic_range import Bound, TopicRange
@@ -82,7 +83,9 @@ class TailCalls(TopicReadCalls):
         checked_choice("on_gap", on_gap, get_args(OnGap))
         if isinstance(first, Cursor) and stream_id is not None:
             raise ValueError("stream_id cannot be combined with a cursor, which has the id")
-        return ResumablePages(self._follow(stream, first, options, on_gap, progress=progress))
+        watch = TombstoneWatch(first, skips=on_gap == "skip")
+        resume = self._follow(stream, first, options, on_gap, watch, progress=progress)
+        return WatchedPages(resume, watch)
 
     def _follow(
         self,
@@ -90,6 +93,7 @@ class TailCalls(TopicReadCalls):
         start: Bound,
         options: ReadOptions,
         on_gap: OnGap,
+        watch: TombstoneWatch,
         *,
         progress: bool,
         keeps_offsets: bool = True,
@@ -100,25 +104,21 @@ class TailCalls(TopicReadCalls):
         if it was started with an offset or an id, since its program counts in one partition.
         """
         offsets = [*partition_offsets(start), *filter(None, [options.stream_id])]
-        needs_tombstones = isinstance(start, Cursor)
         read: ResumePages | None = None
         tail: Tail | None = None
-        began = beginning_of(start)
 
         def as_topic(position: Bound) -> ResumePages:
             asked = options if position is None else replace(options, timestamp=None)
-            return self._topic_tail(
-                stream, position, asked, on_gap, progress, needs_tombstones=needs_tombstones
-            )
+            return self._topic_tail(stream, position, asked, on_gap, watch, progress=progress)
 
         async def begin() -> ResumePages:
-            nonlocal start, began, tail
+            nonlocal start, tail
             if isinstance(start, Cursor):
                 start = await self._in_this_cluster(stream, start)
-                began = start.began
+                watch.continue_at(stream, start)
             if isinstance(start, Place) or (isinstance(start, Cursor) and start.kind == "topic"):
                 return as_topic(start)
-            tail = await self._plain_tail(stream, start, options, on_gap)
+            tail = await self._plain_tail(stream, start, options, on_gap, watch)
             return partial(tail.pages, progress=progress)
 
         def widen(refusal: PartitionRequired) -> ResumePages:
@@ -131,18 +131,17 @@ class TailCalls(TopicReadCalls):
                 )
                 raise partition_required(stream, len(refusal.partitions), reason) from None
             return as_topic(
-                start if reached is None else structs.replace(reached, began=began or 0)
+                start if reached is None else structs.replace(reached, began=watch.began or 0)
             )
 
         async def resume() -> AsyncGenerator[Page]:
-            nonlocal read, began
+            nonlocal read
             while True:
                 try:
                     read = read or await begin()
                     async with aclosing(read()) as pages:
                         async for page in pages:
-                            began = page.index if began is None else began
-                            yield with_beginning(page, began)
+                            yield watch.stamped(page)
                             del page  # a wait follows
                     return
                 except PartitionRequired as refusal:
@@ -151,7 +150,12 @@ class TailCalls(TopicReadCalls):
         return resume
 
     async def _plain_tail(
-        self, stream: str, start: int | Cursor | None, options: ReadOptions, on_gap: OnGap
+        self,
+        stream: str,
+        start: int | Cursor | None,
+        options: ReadOptions,
+        on_gap: OnGap,
+        watch: TombstoneWatch,
     ) -> Tail:
         since = to_epoch_ms("timestamp", options.timestamp)
         stream_id, min_index = options.stream_id, options.min_index
@@ -174,8 +178,8 @@ class TailCalls(TopicReadCalls):
             append_time=options.append_time,
             min_index=min_index,
         )
-        if isinstance(start, Cursor):
-            tail.check_page = self._tombstone_check(stream, start, on_gap, None)
+        if watch.needs_tombstones:
+            tail.check_page = self._tombstone_check(stream, watch, None)
         return tail
 
     def _topic_tail(
@@ -184,9 +188,9 @@ class TailCalls(TopicReadCalls):
         start: Bound,
         options: ReadOptions,
         on_gap: OnGap,
-        progress: bool,
+        watch: TombstoneWatch,
         *,
-        needs_tombstones: bool,
+        progress: bool,
     ) -> ResumePages:
         """Return a function that yields a topic's records that have not been yielded yet."""
         options = replace(options, limit=LOG_PAGE_RECORDS, max_bytes=PAGE_BYTES)
@@ -196,7 +200,7 @@ class TailCalls(TopicReadCalls):
             source = partial(self._followed_pages, on_gap=on_gap)
         pages = self._new_topic_pages(topic, source, None)
         has_lost = partial(self._has_lost, topic, timeout=None)
-        wanted = TopicRange(pages, options, has_lost, needs_tombstones=needs_tombstones)
+        wanted = TopicRange(pages, options, has_lost, watch)
         reader: LogPages | None = None
 
         async def resume() -> AsyncGenerator[Page]:
@@ -289,7 +293,7 @@ class TailCalls(TopicReadCalls):
         taken its name (`replaced_by`); SessionLost if the cluster was replaced or restored to an
         earlier state.
         """
-        return each_record(self.tail_pages(*args, **options))
+        return each_record(without_cursors(self.tail_pages(*args, **options)))
 
 
 def _parse_start(stream: str, start: object) -> tuple[Bound, int | None]:

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 
 from ...common.partitions import is_partition, stored_name
 from ..api.read_options import ReadOptions, to_epoch_ms
+from ..api.tombstone_watch import TombstoneWatch
 from ..models.cursors import Cursor, Kind
 from ..models.log import LogPage, position_after, stream_number
 from ..models.streams import Page
@@ -49,16 +50,17 @@ class TopicRange:
         topic: TopicPages,
         asked: ReadOptions,
         has_lost: Callable[[Cursor], Awaitable[bool]],
-        *,
-        needs_tombstones: bool,
+        watch: TombstoneWatch,
     ) -> None:
         """`asked` has no offsets. `has_lost` returns whether the first partition lacks something
-        from a cursor's offset on. With `needs_tombstones`, a removed tombstone is a gap.
+        from a cursor's offset on.
         """
         self._topic = topic
         self._asked = asked
         self._has_lost = has_lost
-        self.options = replace(_log_options(topic.topic, asked), needs_tombstones=needs_tombstones)
+        self._watch = watch
+        options = _log_options(topic.topic, asked)
+        self.options = replace(options, needs_tombstones=watch.needs_tombstones)
         """The options of the first page."""
         self._before_start: _Precedes | None = None
         self._before_stop: _Precedes | None = None
@@ -244,6 +246,11 @@ class TopicRange:
         cursor = self._offset_cursor
         if gaps and cursor is not None and not await self._has_lost(cursor):
             gaps = [gap for gap in gaps if gap._detail or stream_number(gap.stream_id) != first]
+        if not self._watch.is_strict:
+            began = page.index if self._began is None else self._began
+            if any(gap.why == "compacted" and gap.at > began for gap in gaps):
+                self._watch.mark()
+            gaps = [gap for gap in gaps if gap.why != "compacted"]
         if not gaps:
             self._offset_cursor = None
         if self._has_position:

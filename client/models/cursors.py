@@ -15,7 +15,7 @@ _KINDS: Final = get_args(Kind)
 _NUMBER: Final = "([0-9]{1,19})"
 _TEXT: Final = (
     rf"({'|'.join(_KINDS)}):{_NUMBER}:{_NUMBER}:{_NUMBER}:{_NUMBER}"
-    r":((?:[0-9]{1,19}\.){3}[0-9]{1,19}|):([\w-]{1,64}-[0-9]{1,19})"
+    r":((?:[0-9]{1,19}\.){3}[0-9]{1,19}|):([\w-]{1,64}-[0-9]{1,19})(:missed)?"
 )
 
 
@@ -39,6 +39,8 @@ class Cursor(msgspec.Struct, frozen=True, gc=False):
     began: int = 0
     """Raft index before which the reader had no records; 0 if unknown. See `LogPage.began`."""
     within: str = ""
+    has_missed: bool = False
+    """True if the reader has passed a tombstone that compaction had removed."""
 
     @property
     def cluster(self) -> str:
@@ -47,7 +49,8 @@ class Cursor(msgspec.Struct, frozen=True, gc=False):
 
     def __str__(self) -> str:
         numbers = f"{self.offset}:{self.index}:{self.term}:{self.began}"
-        return f"{self.kind}:{numbers}:{self.within}:{self.stream_id}"
+        mark = ":missed" if self.has_missed else ""
+        return f"{self.kind}:{numbers}:{self.within}:{self.stream_id}{mark}"
 
 
 def looks_like_cursor(text: str) -> bool:
@@ -61,4 +64,5 @@ def parse_cursor(name: str, text: str) -> Cursor:
     if found is None or max(map(int, found.group(2, 3, 4, 5))) > INTEGER_MAX:
         raise ValueError(f"{name}: expected an offset or a page's cursor, got {text!r}")
     offset, index, term, began = map(int, found.group(2, 3, 4, 5))
-    return Cursor(cast(Kind, found[1]), found[7], index, term, offset, began, found[6])
+    kind, has_missed = cast(Kind, found[1]), bool(found[8])
+    return Cursor(kind, found[7], index, term, offset, began, found[6], has_missed)

@@ -42,6 +42,9 @@ def test_reads_work_and_only_a_topics_cursor_is_refused(url: str) -> None:
             assert next(tail).value == b"c"
             assert [each.value for each in log.read("t", -3)] == [b"b", b"c", b"d"]
             assert len(log.read("t", 0)) == 4
+            assert sum(len(page.records) for page in log.read_pages("t", page_records=1)) == 4
+            with closing(log.tail_pages("t", -1)) as pages:
+                assert next(pages).records[0].value == b"d"
             with pytest.raises(InvalidRequest, match="feature level 11"):
                 next(log.read_iter("t", cursor))
             other.delete_stream("t")

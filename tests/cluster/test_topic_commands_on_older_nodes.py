@@ -46,6 +46,7 @@ async def test_topic_is_printed_as_a_plain_stream(tmp_path: Path, nodes: str) ->
             for _ in range(15):
                 await twins.commit()
             await check_tail(url, twins, "--from -7 --key k1")
+            await check_tail(url, twins, f"--from {time_of(30)}")
             for _ in range(12):
                 await check_read(url, random_read(random))
     finally:

@@ -235,7 +235,10 @@ async def test_trim_of_an_added_partition_is_a_gap(log) -> None:
 
 async def remove_tombstone(log: AsyncClient, key: bytes) -> None:
     await log.produce("s@0", Record(None, key))
+    await wait_until_gone(log, key)
 
+
+async def wait_until_gone(log: AsyncClient, key: bytes) -> None:
     async def is_gone() -> bool:
         await log.produce("s@0", b"x", key="other")
         return all(record.key != key for record in await log.read("s@0"))
@@ -245,9 +248,7 @@ async def remove_tombstone(log: AsyncClient, key: bytes) -> None:
 
 @both_kinds
 async def test_cursor_before_a_removed_tombstone_is_a_gap(log, partitions, caplog) -> None:
-    await log.create_stream("s", COMPACTED, partitions=partitions)
-    for key in "ann", "bob", "cy":
-        await log.produce("s@0", b"x", key=key)
+    await fill_compacted(log, partitions)
     _, cursor = await read_all(log, "s")
     await remove_tombstone(log, b"cy")
     for reader in log.read_pages, log.tail_pages:
@@ -273,6 +274,79 @@ async def test_running_tail_from_a_cursor_learns_of_a_removed_tombstone(log, par
         await remove_tombstone(log, b"ann")
         with pytest.raises(Gap):
             await take(tail, 1)
+
+
+async def fill_compacted(log: AsyncClient, partitions: int) -> None:
+    await log.create_stream("s", COMPACTED, partitions=partitions)
+    for key in "ann", "bob", "cy":
+        await log.produce("s@0", b"x", key=key)
+
+
+@both_kinds
+@pytest.mark.parametrize("start", [None, 0, -5])
+async def test_cursors_of_an_overtaken_read_are_gaps(log, partitions, start) -> None:
+    await fill_compacted(log, partitions)
+    await log.alter_stream("s", {"min.compaction.lag.ms": "1d"})
+    await log.produce("s@0", Record(None, b"ann"))
+    await log.produce("s@0", b"x", key="dan")
+    async with aclosing(log.read_pages("s", start, page_records=1)) as pages:
+        assert (await anext(pages)).records[0].key == b"ann"
+        await log.alter_stream("s", {"min.compaction.lag.ms": 0})
+        await wait_until_gone(log, b"ann")
+        last = [page async for page in pages][-1]
+    for reader in log.read_pages, log.tail_pages:
+        with pytest.raises(Gap) as raised:
+            await anext(reader("s", last.cursor))
+        assert raised.value.facts["why"] == "compacted"
+
+
+@both_kinds
+async def test_cursors_of_an_overtaken_tail_are_gaps(log, partitions, caplog) -> None:
+    await fill_compacted(log, partitions)
+    async with aclosing(log.tail_pages("s", contains="x")) as pages:  # polled: nothing is queued
+        await take(pages, 1)
+        await remove_tombstone(log, b"ann")
+        (page,) = await take(pages, 1)
+    assert "skipping" not in caplog.text
+    with pytest.raises(Gap, match="tombstones"):
+        await read_all(log, "s", page.cursor)
+    await log.produce("s@0", b"x", key="eve")
+    async with aclosing(log.tail_pages("s", page.cursor, on_gap="skip")) as pages:
+        (page,) = await take(pages, 1)
+    await read_all(log, "s", page.cursor)
+
+
+@both_kinds
+@pytest.mark.parametrize("start", [None, 0])
+async def test_tombstones_lost_before_a_read_or_after_it_are_no_gaps(
+    log, partitions, start
+) -> None:
+    await fill_compacted(log, partitions)
+    await remove_tombstone(log, b"bob")
+    await log.alter_stream("s", {"min.compaction.lag.ms": "1d"})
+    await log.produce("s@0", Record(None, b"ann"))
+    async for page in log.read_pages("s", start, page_records=1):
+        cursor = page.cursor
+        await log.produce("elsewhere", b"x", create=True)
+    await log.alter_stream("s", {"min.compaction.lag.ms": 0})
+    await wait_until_gone(log, b"ann")
+    await read_all(log, "s", cursor)
+
+
+@both_kinds
+async def test_readers_of_records_do_not_ask_for_tombstones(log, partitions, monkeypatch) -> None:
+    await fill_compacted(log, partitions)
+    asked, call = [], ClusterCaller.call
+
+    async def noted(caller: ClusterCaller, request: Any, *arguments: Any) -> Any:
+        asked.append(request.path.endswith("s%400") or request.query.get("tombstones"))
+        return await call(caller, request, *arguments)
+
+    await remove_tombstone(log, b"bob")
+    monkeypatch.setattr(ClusterCaller, "call", noted)
+    async for _ in log.read_iter("s", page_records=1):
+        await log.produce("elsewhere", b"x", create=True)
+    assert not any(asked)
 
 
 @both_kinds
