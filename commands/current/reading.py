@@ -14,7 +14,7 @@ from contextlib import aclosing
 
 from cute_logger.client.api.trims import PartitionStarts
 from cute_logger.client.async_client import AsyncClient
-from cute_logger.client.global_order.pages import in_pieces
+from cute_logger.client.global_order.pages import continuing, in_pieces
 from cute_logger.client.models.log import LogPage
 from cute_logger.client.record import Record
 from cute_logger.client.tail.tail import OnGap
@@ -35,16 +35,21 @@ class CommitReader:
         """With `_run_starts`, each partition's latest offsets that were read without a hole."""
 
     async def batches(self, key: str | None = None) -> AsyncGenerator[list[Record]]:
-        """Yield the records. With `key`, those of other keys may be left out. Raises Gap.
+        """Yield the records. With `key`, those of other keys may be left out.
 
-        Each key's last record among them was its newest at some time during the call.
+        Each key's last record among them was its newest at some time during the call. Raises Gap,
+        and UnknownStream if a named stream is replaced.
         """
         ends = await self._compacted_ends()
         appended: dict[str, range] = {}
+        earlier: AsyncGenerator[LogPage] | None = None
         while True:
             pages = self._client.read_log_pages(
                 self._streams, self._cursor, key=None if appended else key, on_gap=self._on_gap
             )
+            if earlier is not None:
+                continuing(earlier, pages)
+            earlier = pages
             async with aclosing(in_pieces(pages)):
                 async for page in pages:
                     self._cursor = page.cursor

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record, TxAppend
+from cute_logger.client import AsyncClient, Record, TxAppend, UnknownStream
 from cute_logger.commands.current import newest_records
 from cute_logger.commands.current.newest_records import NewestRecords
 from cute_logger.commands.current.reading import CommitReader
@@ -262,3 +262,16 @@ async def test_steady_writer_does_not_hold_up_the_read(client) -> None:
         await client.produce("s@1", str(len(found)), key="k")
         assert len(found) < 9
     assert found == [b"0", b"1"]
+
+
+@pytest.mark.real
+async def test_stream_that_is_replaced_between_rounds_ends_the_read(client) -> None:
+    await client.create_stream("s", {"cleanup.policy": "compact"})
+    await client.produce("s", "old", key="a")
+    batches = CommitReader(client, "s", "raise").batches()
+    await anext(batches)
+    await client.delete_stream("s")
+    await client.create_stream("s", {"cleanup.policy": "compact"})
+    await client.produce("s", [Record("new", "b"), Record("new", "c")])
+    with pytest.raises(UnknownStream, match="replaced"):
+        await anext(batches)
