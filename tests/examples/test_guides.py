@@ -144,9 +144,12 @@ def test_each_interface_adds_partitions(cluster: CuteCluster) -> None:
 COPY_SECTION = "docs/reference/topics.md#Copying to another number of partitions"
 
 
+def copy_scripts() -> list[str]:
+    return re.findall(r"^```bash\n(.*?)\n```$", text_of(COPY_SECTION), re.MULTILINE | re.DOTALL)
+
+
 def copy_command(export: str = "cute export prices") -> list[str]:
-    (script,) = re.findall(r"^```bash\n(.*?)^```$", text_of(COPY_SECTION), re.MULTILINE | re.DOTALL)
-    return ["bash", "-c", script.replace("cute export prices", export)]
+    return ["bash", "-c", copy_scripts()[0].replace("cute export prices", export)]
 
 
 @needs_programs("jq")
@@ -189,7 +192,6 @@ def test_copy_with_fewer_partitions_keeps_settings_and_newest_values(
         log.produce(after[key], Record(value, key))
     assert {newest[key] for key in newest if after[key] < before[key]} == {None, b"new"}
 
-    assert export in text_of(COPY_SECTION)
     assert "copied all 60 records" in run(cluster, copy_command(export))
 
     copy = log.stream("prices-2")
@@ -197,6 +199,16 @@ def test_copy_with_fewer_partitions_keeps_settings_and_newest_values(
     records = log.read_log("prices-2", consistency="linearizable")
     assert {each.key: each.value for each in records} == newest
     assert all(each.stream == log.partition("prices-2", each.key) for each in records)
+
+
+@needs_programs("jq")
+def test_copy_can_follow_the_timestamps(cluster: CuteCluster) -> None:
+    log = cluster.client()
+    log.create_stream("prices", partitions=2)
+    for number, second in (0, 3), (1, 1), (0, 2), (1, 0):
+        log.produce(f"prices@{number}", Record(f"v {second}", "k", timestamp=10**12 + second))
+    assert "copied all 4 records" in run(cluster, copy_command(copy_scripts()[1]))
+    assert [each.value for each in log.read("prices-2")] == [b"v 0", b"v 1", b"v 2", b"v 3"]
 
 
 def test_append_recreates_an_idle_stream_with_its_settings(cluster: CuteCluster) -> None:

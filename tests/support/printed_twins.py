@@ -19,7 +19,8 @@ PLAIN, TOPIC = "plain", "topic"
 FIRST_MS = 1_700_000_000_000
 _SECONDS = 50
 _POSITION = re.compile(
-    rb'("stream": "topic@\d+", )?"offset": \d+, |^("?topic@\d+"?,)?\d+,|^"?stream"?,', re.M
+    rb'("stream": "topic@\d+", ("index": \d+, )?)?"offset": \d+, |^("?topic@\d+"?,)?\d+,|^"?stream"?,',
+    re.M,
 )
 _NOTED_POSITION = re.compile(r"offset \d+( of topic@\d+)?")
 
@@ -89,7 +90,7 @@ def random_read(random: Random) -> str:
 
 
 def without_positions(printed: bytes) -> list[bytes]:
-    """Return the lines without their offsets and partitions."""
+    """Return the lines without their offsets, partitions and Raft indexes."""
     return _POSITION.sub(b"", printed).splitlines()
 
 

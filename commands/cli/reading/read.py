@@ -65,13 +65,9 @@ def _as_values(records: Iterable[Record]) -> bytes:
     return b"".join([(record.value or b"") + b"\n" for record in records])
 
 
-def _as_json(records: Iterable[Record], *, shows_indexes: bool = True) -> bytes:
+def _as_json(records: Iterable[Record]) -> bytes:
     encode, add_spaces = msgspec.json.encode, msgspec.json.format  # the bytes of `json.dumps`
-    lines = []
-    for shape in map(json_shape, records):
-        if not shows_indexes:
-            shape.pop("index", None)
-        lines.append(add_spaces(encode(shape), indent=0))
+    lines = [add_spaces(encode(json_shape(record)), indent=0) for record in records]
     return b"\n".join([*lines, b""])
 
 
@@ -87,10 +83,8 @@ FORMATS: dict[Format, RecordFormatter] = {
 }
 
 
-def _formatter(form: Format, stream: str, *, shows_indexes: bool = False) -> RecordFormatter:
+def _formatter(form: Format, stream: str) -> RecordFormatter:
     """Return the formatter for `stream`. Only in JSON does a topic name its partitions."""
-    if form == "json":
-        return partial(_as_json, shows_indexes=shows_indexes or is_pattern(stream))
     if form == "line":
         return partial(as_lines, shows_streams=is_pattern(stream))
     return FORMATS[form]
@@ -205,7 +199,7 @@ async def read(
     filters = build_filters(groups, level, contains, excludes, ignore_case=ignore_case, key=key)
     csv = checked_csv_options(as_csv, fields, is_raw=is_raw, has_format=as_json or form != "value")
     form = _choose_format(stream, form, as_json=as_json, append_time=append_time)
-    output = Output(form, count_max, context_counts(**surrounding), is_reverse, csv, is_current)
+    output = Output(form, count_max, context_counts(**surrounding), is_reverse, csv)
     if is_current:
         check_current_options(
             start, stop, has_context=output.around is not None, append_time=append_time
@@ -269,13 +263,11 @@ class Output(NamedTuple):
     is_reverse: bool
     csv: CsvOptions | None = None
     """If given, it replaces `form`."""
-    shows_indexes: bool = False
-    """True if JSON has the Raft indexes of a topic's records, as it has those of a pattern's."""
 
     async def print(self, client: AsyncClient, stream: str, found: Found) -> int:
         """Print the records, with those around them if wanted; return the number of matches."""
         if self.csv is None:
-            render = _formatter(self.form, stream, shows_indexes=self.shows_indexes)
+            render = _formatter(self.form, stream)
             return await self._print(render, client, stream, found)
         has_streams = await has_several_partitions(client, stream)
         async with printing_csv(self.csv, has_streams=has_streams) as add_rows:

@@ -107,6 +107,25 @@ async def test_export_has_the_same_order(url, twins) -> None:
     assert lines == await exported(PLAIN)
 
 
+@pytest.mark.parametrize("words", ["", "--from -40 --key k1"])
+async def test_json_can_be_imported_whatever_its_timestamps(url, twins, words: str) -> None:
+    lines = (await run(url, f"read {TOPIC} {words} --json")).stdout
+    done = await cute_here("import", "copy", "--create", "--by-key", "--server", url, stdin=lines)
+    assert done.code == 0, done.stderr
+    assert (await run(url, "read copy")).stdout.splitlines() == await check_read(url, words)
+
+
+@pytest.mark.parametrize("words", ["-C 1", "-B 2 --json --desc", "-A 1 --same level --max 5"])
+async def test_context_of_a_search_is_that_of_a_plain_stream(url, twins, words: str) -> None:
+    printed = []
+    for name in PLAIN, TOPIC:
+        await twins.log.create_index(name, "user", "value:/user")
+        done = await run(url, f"search {name} user=a {words}")
+        assert done.code == 0, done.stderr
+        printed.append(without_positions(done.stdout))
+    assert printed[0] == printed[1] != []
+
+
 async def test_context_in_a_pattern_is_that_of_the_topic_or_the_named_partition(url, twins) -> None:
     expected = await check_read(url, "--level error -C 1")
     for pattern in "top*", "topic@*":
