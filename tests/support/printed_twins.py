@@ -19,7 +19,8 @@ PLAIN, TOPIC = "plain", "topic"
 FIRST_MS = 1_700_000_000_000
 _SECONDS = 50
 _POSITION = re.compile(
-    rb'("stream": "topic@\d+", ("index": \d+, )?)?"offset": \d+, |^("?topic@\d+"?,)?\d+,|^"?stream"?,',
+    rb'("stream": "topic@\d+", ("index": \d+, )?)?"offset": \d+, '
+    rb'|^("?topic@\d+"?,)?\d+,|^"?stream"?,',
     re.M,
 )
 _NOTED_POSITION = re.compile(r"offset \d+( of topic@\d+)?")
