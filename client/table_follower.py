@@ -1,18 +1,21 @@
 """The reader that loads a table, and keeps it equal to one that would be loaded now.
 
-It reads the global order, and changes the table only when it has caught up. A state on the way
-could be one that the stream never had, since compaction removes parts of transactions.
+It reads the global order, and changes the table only to a state that the stream has had. That is
+so at the stream's end. Elsewhere a value may be missing, which compaction has removed for a later
+one; so a reader that writers outrun stops only beyond all that compaction has covered.
 
 A long poll brings new records. Besides, a *check* every second asks for the stream's trims by a
-linearizable read, and then reads to the end. That bounds the table's age whichever node responds,
-and shows what no page does: a trim behind the reader.
+linearizable read, and then reads at least that far. That bounds the table's age whichever node
+responds, and shows what no page does: a trim behind the reader.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from operator import attrgetter
 from time import monotonic
@@ -194,9 +197,7 @@ class Follower:
             records = [each for each in page.records if each.index > known]
             page = replace(page, records=records, gaps=[g for g in page.gaps if g.through > known])
         newest: dict[bytes, Record] = {}
-        position = self._take(page, self.position, newest)
-        if page.more:
-            position = await self._read_to_end(position, newest)
+        position = await self._read_on(page, self.position, self._trims, partial(_note, newest))
         self.contents.apply(newest)
         self.position = position
         self._report_progress()
@@ -206,8 +207,12 @@ class Follower:
         trims, position = await self._request_trims(self._trims.id), self.position
         newest: dict[bytes, Record] = {}
         if trims.index != position.after:
-            position = await self._read_to_end(replace(position, min_index=trims.index), newest)
-        if _starts_of(trims) != _starts_of(self._trims):
+            page = await self._read(replace(position, min_index=trims.index))
+            position = await self._read_on(page, position, trims, partial(_note, newest))
+        if (trims.partitions, trims.partitioner) != (
+            self._trims.partitions,
+            self._trims.partitioner,
+        ):
             newest = self._after_trim(trims) | newest
         self.contents.apply(newest)
         self._end_check(began_at, position, trims)
@@ -223,19 +228,20 @@ class Follower:
     async def _load(self) -> None:
         began_at = self._begin_check()
         trims = await self._request_trims()
+        page = await self._read(replace(self._first, min_index=trims.index))
+        trims = await self._request_trims(trims.id)  # a trim before the first page is no gap
         records: dict[bytes, Record] = {}
-        position, starts = replace(self._first, min_index=trims.index), PartitionStarts()
-        while True:
-            page = await self._read(position)
-            position = self._take(page, position, records)
-            for key in [each.key for each in page.records if each.value is None]:
+        starts = PartitionStarts()
+
+        def take(read: list[Record]) -> None:
+            _note(records, read)
+            for key in [each.key for each in read if each.value is None]:
                 if key in records and records[key].value is None:
                     del records[key]
             if trims.partitioner is not None:
-                starts.note(page.records)
-            if not page.more:
-                break
-        trims = await self._request_trims(trims.id)
+                starts.note(read)
+
+        position = await self._read_on(page, self._first, trims, take)
         for key in self._removed_keys(records, trims):
             del records[key]
         if doubtful := _keys_in_doubt(records, trims, starts):
@@ -279,21 +285,33 @@ class Follower:
                 raise level_refusal(str(position.streams)) from None
             raise
 
-    async def _read_to_end(self, position: LogOptions, newest: dict[bytes, Record]) -> LogOptions:
+    async def _read_on(
+        self,
+        page: LogPage,
+        position: LogOptions,
+        trims: Trims,
+        take: Callable[[list[Record]], None],
+    ) -> LogOptions:
+        """Take the records of `page` and of the next ones, up to a state that the stream has had
+        and that is no older than `trims`. Return the position there. Raises Gap.
+        """
+        goal = trims.index
         while True:
-            page = await self._read(position)
-            position = self._take(page, position, newest)
-            if not page.more:
-                return position
+            position = self._after(page, position)
+            take(page.records)
+            if position.after >= goal and position.within is None:
+                if page.more:
+                    goal = (await self._request_trims(trims.id)).compacted
+                if position.after >= goal:
+                    return position
+            page = await self._read(replace(position, min_index=goal))
 
-    def _take(self, page: LogPage, position: LogOptions, newest: dict[bytes, Record]) -> LogOptions:
-        """Add a page's records to `newest`, and return the position after it. Raises Gap."""
+    def _after(self, page: LogPage, position: LogOptions) -> LogOptions:
+        """Return the position after a page. Raises Gap."""
         following = position.next_options(page)
         for gap in page.gaps:
             detail = f"the table of {self.stream} has missed removed records ({gap.why})"
             raise Gap(page.after + 1, gap.through + 1, facts={"gaps": page.gaps}, detail=detail)
-        newest.update(zip(map(_key_of, page.records), page.records, strict=True))
-        newest.pop(None, None)  # type: ignore[call-overload]  # the records without a key
         return following
 
     def _removed_keys(self, records: dict[bytes, Record], trims: Trims) -> list[bytes]:
@@ -304,6 +322,11 @@ class Follower:
         names = {*map(attrgetter("stream"), records.values())}
         by_name = {name: starts.get(number_of(name), 0) for name in names}
         return [key for key, each in records.items() if each.offset < by_name[each.stream]]
+
+
+def _note(newest: dict[bytes, Record], records: list[Record]) -> None:
+    newest.update(zip(map(_key_of, records), records, strict=True))
+    newest.pop(None, None)  # type: ignore[call-overload]  # the records without a key
 
 
 def _needs_load(failure: CuteError) -> bool:

@@ -32,7 +32,11 @@ class Trims(msgspec.Struct, frozen=True):
     """All partitions, by number; for a partition's name, only that one."""
     partitioner: Partitioner | None
     """The hash that places the topic's keys: its setting, or else the one that its newest keys
-    fit. It is null unless there are several partitions, of which one has lost records."""
+    fit. It is null unless there are several partitions, of which one has lost records; and if the
+    keys show that no hash places them."""
+    compacted: int = 0
+    """Raft index after which no record has made compaction remove an earlier one. A reader that
+    stops before it may lack a key's value of that time."""
 
     def doubting_partition(self, key: bytes, partition: int, index: int) -> int | None:
         """Return the key's partition, if a record removed from it may have replaced the key's

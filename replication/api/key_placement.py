@@ -10,7 +10,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
-from typing import Final, NamedTuple
+from math import log
+from typing import Final, NamedTuple, TypeAlias
 
 from ...common.partitioners import (
     DEFAULT_PARTITIONER,
@@ -34,6 +35,9 @@ LIKELY_ODDS: Final = 20
 """Odds against chance from which keys show a hash that all of them fit."""
 HABITUAL_RECORDS: Final = 20
 """Number of records from which even a single key does: a program has placed it."""
+TELLING_KEYS: Final = 20
+"""Number of keys from which a lack of any fit shows that a program has placed them."""
+_WEIGHED_KEYS: Final = 200
 _READ_BYTES: Final = 256 << 10
 _HASH_WEIGHT: Final = 8
 """Factor on a batch's weight for hashing its keys, which is done in Python."""
@@ -48,13 +52,49 @@ class _SampledKey(NamedTuple):
     """The key's hash by each of `PARTITIONERS`."""
 
 
+_Places: TypeAlias = list[tuple[tuple[int, ...], int]]
+"""The hashes of each key and the partition of its newest record, from the newest on."""
+
+
 async def fitting_partitioner(reads: Reads, partitions: Sequence[Stream]) -> Partitioner:
     """Return the partitioner that the newest keys outside the first partition fit best.
 
     That is the default one, unless another fits more of them.
     """
-    used = [number for number, stream in enumerate(partitions) if number and stream.next_offset]
-    newest = sorted(used, key=lambda number: -partitions[number].segments.last_index)
+    keys = await _newest_keys(reads, partitions, _used_after_first(partitions))
+    return _fit_of_newest(keys, partitions) or DEFAULT_PARTITIONER
+
+
+async def evident_partitioner(reads: Reads, partitions: Sequence[Stream]) -> Partitioner | None:
+    """Return the partitioner that has placed the keys, also before growth or beside another one.
+
+    It is the default one if the keys are too few to tell, and None if they show that no hash has.
+    """
+    count = len(partitions)
+
+    async def weigh(keys: _Places) -> Partitioner | None:
+        weight = _HASH_WEIGHT * len(PARTITIONERS) * count * len(keys)
+        return await reads.decoder.run(weight, partial(_fit_beyond_chance, keys, count))
+
+    keys = await _newest_keys(reads, partitions, _used_after_first(partitions))
+    places = _newest_places(keys)[:_WEIGHED_KEYS]
+    if found := _fit_of_newest(keys, partitions) or await weigh(places):
+        return found
+    if len(places) >= TELLING_KEYS and not all(_fits_any(*each, count) for each in places):
+        return None
+    # The first partition cannot refute a hash: it may have been the only one.
+    first = _newest_places(await _newest_keys(reads, partitions, [0]))
+    return await weigh(first) or DEFAULT_PARTITIONER
+
+
+def _used_after_first(partitions: Sequence[Stream]) -> list[int]:
+    return [number for number, stream in enumerate(partitions) if number and stream.next_offset]
+
+
+async def _newest_keys(
+    reads: Reads, partitions: Sequence[Stream], numbers: Sequence[int]
+) -> list[_SampledKey]:
+    newest = sorted(numbers, key=lambda number: -partitions[number].segments.last_index)
     keys: list[_SampledKey] = []
     for number in newest[:SAMPLED_PARTITIONS]:
         stream = partitions[number]
@@ -62,13 +102,23 @@ async def fitting_partitioner(reads: Reads, partitions: Sequence[Stream]) -> Par
         async for batch, start in _batches(reads, stream, offsets):
             sample = partial(_sample_keys, batch, start, number)
             keys += await reads.decoder.run(_HASH_WEIGHT * batch_weight(batch), sample)
+    return keys
+
+
+def _newest_places(keys: Sequence[_SampledKey]) -> _Places:
     distinct: dict[tuple[int, ...], int] = {}
     for key in sorted(keys, reverse=True):
         distinct.setdefault(key.hashes, key.partition)
+    return [*distinct.items()]
+
+
+def _fit_of_newest(keys: Sequence[_SampledKey], partitions: Sequence[Stream]) -> Partitioner | None:
+    """Return the partitioner that fits the most keys without exception, from the newest on."""
+    distinct, used = _newest_places(keys), _used_after_first(partitions)
 
     def fitting_keys(partitioner: Partitioner, count: int) -> int:
         at = PARTITIONERS.index(partitioner)
-        fitting = takewhile(lambda key: key[0][at] % count == key[1], distinct.items())
+        fitting = takewhile(lambda key: key[0][at] % count == key[1], distinct)
         run = len(list(fitting))
         fits_all = run == len(distinct) and count == len(partitions)
         is_likely = count**run >= LIKELY_ODDS or len(keys) >= HABITUAL_RECORDS
@@ -79,8 +129,33 @@ async def fitting_partitioner(reads: Reads, partitions: Sequence[Stream]) -> Par
         counts = len(partitions), max(used, default=0) + 1
         return max(fitting_keys(partitioner, count) for count in counts)
 
-    best = max(PARTITIONERS, key=score)
-    return best if score(best) > score(DEFAULT_PARTITIONER) else DEFAULT_PARTITIONER
+    best = max([DEFAULT_PARTITIONER, *PARTITIONERS], key=score)
+    return best if score(best) else None
+
+
+def _fit_beyond_chance(places: _Places, count_max: int) -> Partitioner | None:
+    """Return the partitioner whose fit, with any number of partitions, is least likely chance."""
+    best, most = None, log(LIKELY_ODDS * len(PARTITIONERS) * (count_max - 1))
+    for count in range(2, count_max + 1):
+        possible = [each for each in places if each[1] < count]
+        for at, partitioner in enumerate(PARTITIONERS):
+            hits = sum([hashes[at] % count == partition for hashes, partition in possible])
+            if (odds := _log_odds(hits, len(possible), 1 / count)) > most:
+                best, most = partitioner, odds
+    return best
+
+
+def _log_odds(hits: int, tries: int, chance: float) -> float:
+    """Return the logarithm of the odds against so many hits, by Chernoff's bound."""
+    if hits <= tries * chance:
+        return 0.0
+    outcomes = (hits, chance), (tries - hits, 1 - chance)
+    return sum(seen * log(seen / (tries * share)) for seen, share in outcomes if seen)
+
+
+def _fits_any(hashes: tuple[int, ...], partition: int, count_max: int) -> bool:
+    counts = range(partition + 1, count_max + 1)
+    return any(each % count == partition for count in counts for each in hashes)
 
 
 def _sample_keys(batch: Batch, start: int, partition: int) -> list[_SampledKey]:

@@ -20,7 +20,7 @@ from ..state.stream import Stream
 from ..streams.global_order.order import RecordsRemoved
 from ..streams.global_order.positions import GlobalPosition
 from ..streams.search.searches import has_key_index
-from .key_placement import fitting_partitioner
+from .key_placement import evident_partitioner
 from .reads import Reads
 from .topics import Topics
 
@@ -122,11 +122,11 @@ class TopicKeys:
         oldest = await self._reads.position_of(own, own.oldest_offset)
         if oldest is None or oldest > found.position:
             name, start = public_name(own.name), own.log_start_offset
+            holder = public_name(found.stream.name)
             raise OffsetTrimmed(
                 f"the key's newest record may have been removed: its partition {name} has lost the"
-                f" records below offset {start}. The last one that is retained has offset"
-                f" {found.record.offset} in {public_name(found.stream.name)}; to get that, name"
-                " its partition",
+                f" records below offset {start}. Write the key again, or ask {holder} for the key,"
+                f" whose last retained record has offset {found.record.offset} there",
                 stream=name,
                 log_start_offset=start,
                 high_watermark=own.next_offset,
@@ -137,9 +137,9 @@ class TopicKeys:
 
         Raises UnknownStream, NotReady.
         """
-        if is_bare:
-            return await self._trims_of(name, self._topics.partitions(name))
-        return await self._trims_of(public_name(name), [self._reads.find(name)])
+        partitions = self._topics.partitions(name) if is_bare else [self._reads.find(name)]
+        trims = await self._trims_of(name if is_bare else public_name(name), partitions)
+        return replace(trims, compacted=self._reads.order.compacted_through(partitions))
 
     async def _trims_of(self, name: str, partitions: Sequence[Stream]) -> Trims:
         first = partitions[0]
@@ -172,5 +172,5 @@ class TopicKeys:
         if len(partitions) == 1:
             partitioner = None
         elif partitioner is None:
-            partitioner = await fitting_partitioner(self._reads, partitions)
+            partitioner = await evident_partitioner(self._reads, partitions)
         return Trims(partitions[0].identity, order.applied_index, trimmed, partitioner)

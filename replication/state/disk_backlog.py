@@ -149,6 +149,17 @@ class DiskBacklog:
     def end_pass(self, stream: Stream) -> None:
         self._runs_of_pass.pop(stream.id, None)
 
+    def compacted_through(self, stream: Stream) -> int:
+        """Return a bound on the Raft index of the records that have made compaction remove one."""
+        segments = stream.segments
+        if segments.swaps and not self._runs_of_pass[stream.id]:
+            row = segments.row_at(stream.cleaned_until - 1)
+            return 0 if row is None else row.last_index
+        # A pass is unfinished, or may have been at this node's start. It covers sealed segments.
+        sealed = [*segments.sealed()]
+        is_thinned = segments.swaps or stream.cleaned_until or any(r.generation for r in sealed)
+        return sealed[-1].last_index if sealed and is_thinned else 0
+
     def delete(self, stream: Stream) -> None:
         """Drop a deleted stream's pending work, and queue its files for removal."""
         self.compactions = deque(each for each in self.compactions if each[0] != stream.id)

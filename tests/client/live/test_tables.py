@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import shutil
 import threading
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from itertools import count
 from typing import Any
 
 import pytest
@@ -25,10 +26,11 @@ from cute_logger.client import (
     UnknownStream,
 )
 from cute_logger.client import table_follower as follower
+from cute_logger.client.table_contents import Contents
 from support.command import cute_here
 from support.tcp_proxy import TcpProxy
 
-from .test_missed_tombstones import CONFIG, expire_tombstone
+from .test_missed_tombstones import CONFIG, expire_tombstone, has_record_after_a_pass
 
 pytestmark = pytest.mark.slow
 
@@ -134,6 +136,52 @@ async def test_outage_ages_the_table_and_its_backlog_arrives_at_once(
             await table.catch_up()
         await proxy.start()
         assert len(await anext(changes)) == 3
+
+
+def outrun(monkeypatch, write: Callable[[], Awaitable[object]]) -> None:
+    """Let a table's pages have one Raft entry, and call `write` twice before each."""
+    read = follower.Follower._read
+
+    async def read_late(self: follower.Follower, position: Any) -> Any:
+        await write()
+        await write()
+        return await read(self, position)
+
+    monkeypatch.setattr(follower, "PAGE_RECORDS", 1)
+    monkeypatch.setattr(follower.Follower, "_read", read_late)
+
+
+async def test_table_advances_while_writers_outrun_it(log: AsyncClient, monkeypatch) -> None:
+    outrun(monkeypatch, lambda: log.produce("t", "x", key="busy"))
+    await log.produce("t", "1", key="a")
+    async with asyncio.timeout(600), log.table("t") as table:
+        assert table["a"].value == b"1"
+        await table.wait_for(await log.produce("t", "2", key="a"))
+        assert table["a"].value == b"2"
+        await log.produce("t", "3", key="a")
+        await table.catch_up()
+        assert table["a"].value == b"3"
+
+
+async def test_outrun_table_passes_all_that_compaction_has_thinned(start_node, monkeypatch) -> None:
+    """The records up to the load's start lack `bob`, whose record a later one has replaced."""
+    node = await start_node(compaction_period=100)
+    async with AsyncClient([node.config.http_url]) as log:
+        await log.create_stream("users", {"cleanup.policy": "compact", "segment.ms": 0})
+        for key in "a", "b", "c", "d", "bob", "e":
+            await log.produce("users", "1", key=key)
+        calls = count()
+
+        async def write() -> None:
+            if (call := next(calls)) == 2:
+                for key in "f", "g", "bob":
+                    await log.produce("users", "2", key=key)
+                await has_record_after_a_pass(log, b"bob")
+            await log.produce("users", "x", key=f"new-{call}")
+
+        outrun(monkeypatch, write)
+        async with log.table("users") as table:
+            assert table["bob"].value == b"2"
 
 
 async def test_missed_tombstone_reloads(start_node: Any) -> None:
@@ -252,6 +300,30 @@ async def test_held_level_is_named(start_node: Any) -> None:
 
 
 @pytest.mark.real
+async def test_dict_of_a_table_is_one_state(log: AsyncClient, node: Any, monkeypatch) -> None:
+    live_records = Contents.live_records
+
+    def copy() -> None:
+        with Client([node.config.http_url]) as client, client.table("t") as table:
+
+            def change_after_listing(contents: Contents) -> list[Record]:
+                listed = live_records(contents)
+                table.wait_for(client.produce("t", records(a=None, b="2")))
+                return listed
+
+            with monkeypatch.context() as patch:
+                patch.setattr(Contents, "live_records", change_after_listing)
+                assert values(dict(table)) == {"a": "1", "b": "1"}
+            assert values({**table}) == {"b": "2"}
+            keys = list(table.keys())
+            table.wait_for(client.produce("t", records(b=None)))
+            assert table.get(keys[0]) is None
+
+    await log.produce("t", records(a="1", b="1"))
+    await asyncio.to_thread(copy)
+
+
+@pytest.mark.real
 async def test_threads_see_whole_transactions(log: AsyncClient, node: Any) -> None:
     """Each transaction replaces all keys by as many others."""
     keys, rounds, done = range(500), 20, threading.Event()
@@ -263,6 +335,7 @@ async def test_threads_see_whole_transactions(log: AsyncClient, node: Any) -> No
         while not done.is_set():
             assert len(table) == len([*table]) == len(keys)
             assert len({record.value for record in table.values()}) == 1
+            assert len(dict(table)) == len(dict(table.items())) == len(keys)
 
     def write() -> None:
         with Client([node.config.http_url]) as client, client.table("t") as table:

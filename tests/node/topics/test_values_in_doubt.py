@@ -76,6 +76,7 @@ async def test_value_from_before_growth_does_not_return(log, node, shell, outcom
     with pytest.raises(Gap) as raised:
         await log.get("t", KEY)
     assert (raised.value.facts["stream"], raised.value.start, raised.value.end) == ("t@1", 0, 1)
+    assert "ask t@0 for the key" in str(raised.value)
     await node.refused("GET", f"/v1/streams/t/keys/{KEY.decode()}", "offset_trimmed")
     assert (await shell(f"get t {KEY.decode()}")).code == 1
     assert (await shell("read t --current -n 2")).stdout == b"only\n"
@@ -126,6 +127,45 @@ async def test_topic_without_a_partitioner_has_the_hash_of_its_keys(log, outcome
     await log.trim("t@1", 1)
     assert (await outcome(first), await outcome(moved)) == (b"placed", "doubt")
     assert "partitioner" not in (await log.stream("t")).config
+
+
+async def test_first_partition_shows_the_hash_if_no_other_has_keys(log, outcome) -> None:
+    await log.create_stream("t", partitions=2)
+    placed = keys_of(0, "crc32", 12)
+    await log.produce("t@0", [Record("placed", key) for key in placed])
+    await log.produce("t@1", "x", key=keys_of(1, "crc32")[0])
+    await log.trim("t@1", 1)
+    assert await outcome(placed[0]) == b"placed"
+
+
+@pytest.mark.parametrize("count", [2, 5])
+async def test_keys_that_a_program_places_have_no_partition(log, outcome, count: int) -> None:
+    await log.create_stream("t", partitions=count)
+    for number in 2 * [*range(count)]:
+        keys = (f"region-{number}-{each}" for each in range(40))
+        await log.produce(f"t@{number}", [Record("placed", key) for key in keys])
+    await log.produce(f"t@{count - 1}", [Record("placed", f"late-{each}") for each in range(40)])
+    await log.trim(f"t@{count - 1}", 81)
+    for each in range(40):
+        assert (await log.get("t", f"region-0-{each}")).value == b"placed"
+    key = next(k for n in range(40) if partition_of(k := b"region-0-%d" % n, count) == count - 1)
+    assert await outcome(key) == b"placed"
+    await log.alter_stream("t", {"partitioner": "murmur2"})
+    assert await outcome(key) == "doubt"
+
+
+@pytest.mark.parametrize("hashes", [["murmur2"], ["crc32"], ["murmur2", "crc32"]])
+async def test_hashed_keys_are_not_taken_for_placed_ones(log, outcome, hashes: list[Any]) -> None:
+    """The second partition has only keys from before growth."""
+    await log.create_stream("t", partitions=2)
+    keys = [b"k%d" % each for each in range(120)]
+    for each in hashes:
+        await log.produce("t@1", [Record("old", k) for k in keys if partition_of(k, 2, each)])
+    moved = next(k for k in keys if all(partition_of(k, 4, each) == 3 for each in hashes))
+    await log.alter_stream("t", partitions=4)
+    await log.produce("t@3", "new", key=moved)
+    await log.trim("t@3", 1)
+    assert await outcome(moved) == "doubt"
 
 
 @pytest.mark.parametrize("kept", [0, 1])
