@@ -9,7 +9,7 @@ from functools import partial
 from time import monotonic
 from typing import Self
 
-from ..common.partitions import topic_of
+from ..common.partitions import public_name, topic_of
 from .aio.cancellation import shielded_cleanup
 from .aio.iterators import ResumablePages
 from .errors import ClientUnusable, SessionLost
@@ -114,7 +114,8 @@ class Table(TableMapping):
         """Wait until the table includes an append, a transaction, or a client's `session_token`.
 
         Raises TimeoutError after `timeout` seconds, by default the client's; SessionLost if the
-        receipt is that of another cluster, such as the one from which this was restored.
+        receipt is that of another cluster, such as the one from which this was restored;
+        UnknownStream (`stream_replaced`) if the stream was restored or recreated after the append.
         """
         follower = self._follower
         index, appends = _index_and_appends(receipt)
@@ -125,14 +126,16 @@ class Table(TableMapping):
             await self.catch_up(timeout=timeout)
             if appends and clusters != {follower.position.cluster}:
                 raise SessionLost(f"the table of {follower.stream} follows another cluster")
-        is_polled = any(topic_of(each.stream) == follower.stream for each in appends)
-        if not is_polled and follower.position.after < index:
+        own = [a for a in appends if follower.stream in (topic_of(a.stream), public_name(a.stream))]
+        if not own and follower.position.after < index:
             follower.check_soon()
 
         def is_done() -> bool:
             return follower.position.after >= index or follower.failure is not None
 
         await self._wait(is_done, timeout, deadline)
+        for append in own:
+            await follower.check_stream_of(append, timeout)
 
     def changes(self) -> AsyncGenerator[list[Change]]:
         """Yield the table's changes from this call on, as lists, until its block ends.

@@ -21,11 +21,11 @@ from operator import attrgetter
 from time import monotonic
 from typing import Final
 
-from ..common.partitions import is_partition, number_of
+from ..common.partitions import is_partition, number_of, public_name
 from ..common.trims import Trims
 from .aio.iterators import mark_retrieved
-from .api.base import Calls
 from .api.reads import PAGE_BYTES
+from .api.streams import StreamCalls
 from .api.trims import PartitionStarts, known_trims
 from .errors import ClientUnusable, CuteError, Gap, Refused, SessionLost, UnknownStream
 from .global_order.calls import PAGE_RECORDS, POLL_MS
@@ -34,6 +34,7 @@ from .global_order.source import NodePages
 from .host.loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from .host.uptime import uptime_s
 from .models.log import LogPage
+from .models.streams import Receipt
 from .older_nodes.tombstones import level_refusal, refuses_tombstones
 from .older_nodes.trims import table_refusal
 from .record import Record
@@ -47,12 +48,13 @@ CHECK_S: Final = 1.0
 _BACKOFF: Final = Backoff()
 _TOMBSTONE: Final = Record(None)
 _key_of = attrgetter("key")
+_losses_of = attrgetter("partitions", "partitioners")
 
 
 class Follower:
     """One table's position in its stream, and the task that advances it."""
 
-    def __init__(self, client: Calls, stream: str) -> None:
+    def __init__(self, client: StreamCalls, stream: str) -> None:
         self.client, self.stream = client, stream
         self.contents = Contents()
         self.failure: BaseException | None = ClientUnusable(
@@ -76,6 +78,8 @@ class Follower:
         """An event that is set and cleared whenever any of the above changes."""
         self._first = self.position
         self._trims: Trims
+        self._partition_ids: set[str] = set()
+        """The ids that are known to be of the loaded stream's partitions."""
         pages = NodePages(client._caller, client._timeout)
         self._read_page = pages.log_page_reader(replace(self._first, wait_ms=POLL_MS), None)
         self._check_due_at = 0.0
@@ -118,6 +122,20 @@ class Follower:
     def check_soon(self) -> None:
         self._check_due_at = 0.0
         self._wake.set()
+
+    async def check_stream_of(self, receipt: Receipt, timeout: float | None) -> None:
+        """Raise UnknownStream if an append that the table has passed went to a predecessor."""
+        known = self._partition_ids
+        if receipt.stream_id is None or receipt.stream_id in known:
+            return
+        name = public_name(receipt.stream)
+        partition = await self.client.stream(name, consistency="linearizable", timeout=timeout)
+        if partition.id != receipt.stream_id:
+            raise UnknownStream(
+                f"stream {self.stream} was replaced after this write, which may be lost",
+                code="stream_replaced",
+            )
+        known.add(receipt.stream_id)
 
     def _on_end(self, task: asyncio.Task[None]) -> None:
         closed = ClientUnusable(f"the table of {self.stream} is closed")
@@ -209,10 +227,7 @@ class Follower:
         if trims.index != position.after:
             page = await self._read(replace(position, min_index=trims.index))
             position = await self._read_on(page, position, trims, partial(_note, newest))
-        if (trims.partitions, trims.partitioner) != (
-            self._trims.partitions,
-            self._trims.partitioner,
-        ):
+        if _losses_of(trims) != _losses_of(self._trims):
             newest = self._after_trim(trims) | newest
         self.contents.apply(newest)
         self._end_check(began_at, position, trims)
@@ -238,7 +253,7 @@ class Follower:
             for key in [each.key for each in read if each.value is None]:
                 if key in records and records[key].value is None:
                     del records[key]
-            if trims.partitioner is not None:
+            if trims.partitioners:
                 starts.note(read)
 
         position = await self._read_on(page, self._first, trims, take)
@@ -255,6 +270,7 @@ class Follower:
         for key in doubtful:
             del records[key]
         self.contents.replace(records)
+        self._partition_ids = {trims.id}
         self.failure = None
         self._end_check(began_at, position, trims)
 
@@ -342,8 +358,8 @@ def _starts_of(trims: Trims) -> dict[int, int]:
 def _keys_in_doubt(
     records: dict[bytes, Record], trims: Trims, starts: PartitionStarts
 ) -> list[bytes]:
-    if trims.partitioner is None:
+    if not trims.partitioners:
         return []
     through = max(each.through for each in trims.partitions)
     older = (each for each in records.values() if each.index <= through)
-    return [each.key for each in older if starts.doubting_partition(each, trims)]
+    return [each.key for each in older if any(starts.doubting_partitions(each, trims))]

@@ -30,22 +30,20 @@ class Trims(msgspec.Struct, frozen=True):
     """Raft index that the responding node had applied."""
     partitions: list[TrimmedPartition]
     """All partitions, by number; for a partition's name, only that one."""
-    partitioner: Partitioner | None
-    """The hash that places the topic's keys: its setting, or else the one that its newest keys
-    fit. It is null unless there are several partitions, of which one has lost records; and if the
-    keys show that no hash places them."""
+    partitioners: list[Partitioner]
+    """The hashes that may place the topic's keys: its setting, or else those that its newest keys
+    fit; all if these are too few to tell, and none if they fit none. It is also empty unless there
+    are several partitions, of which one has lost records."""
     compacted: int = 0
     """Raft index after which no record has made compaction remove an earlier one. A reader that
     stops before it may lack a key's value of that time."""
 
-    def doubting_partition(self, key: bytes, partition: int, index: int) -> int | None:
-        """Return the key's partition, if a record removed from it may have replaced the key's
-        record with the Raft index `index` in another `partition`.
+    def doubting_partitions(self, key: bytes, partition: int, index: int) -> list[int]:
+        """Return the key's partitions, by any of the hashes, from which a removed record may have
+        replaced the key's record with the Raft index `index` in another `partition`.
 
-        The caller rules that out if it finds an earlier record retained in the key's partition,
-        which shows the order within one Raft entry.
+        The caller rules one out if it finds an earlier record retained there, which shows the order
+        within one Raft entry.
         """
-        if self.partitioner is None:
-            return None
-        own = partition_of(key, len(self.partitions), self.partitioner)
-        return own if own != partition and self.partitions[own].through >= index else None
+        own = (partition_of(key, len(self.partitions), each) for each in self.partitioners)
+        return [n for n in own if n != partition and self.partitions[n].through >= index]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -71,12 +71,10 @@ class PartitionStarts:
         """Let a partition of which the read has skipped records begin again."""
         self._earlier.pop(public_name(partition), None)
 
-    def doubting_partition(self, record: Record, trims: Trims) -> str | None:
-        """Return the partition whose removed records may have replaced a key's last record."""
-        number = trims.doubting_partition(record.key, number_of(record.stream), record.index)
-        if number is None:
-            return None
-        own = partition_name(topic_of(record.stream), number)
-        earlier = self._earlier.get(own)
-        is_earlier = earlier is None or record.offset <= earlier.get(public_name(record.stream), -1)
-        return own if is_earlier else None
+    def doubting_partitions(self, record: Record, trims: Trims) -> Iterator[str]:
+        """Yield the partitions whose removed records may have replaced a key's last record."""
+        for number in trims.doubting_partitions(record.key, number_of(record.stream), record.index):
+            own = partition_name(topic_of(record.stream), number)
+            earlier = self._earlier.get(own)
+            if earlier is None or record.offset <= earlier.get(public_name(record.stream), -1):
+                yield own

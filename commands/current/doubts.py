@@ -26,18 +26,18 @@ class Doubts:
         """Get the trims after the read; return whether any of its topics has lost records."""
         for topic in self._starts.topics:
             with suppress(UnknownStream):
-                if (trims := await known_trims(client, topic)) and trims.partitioner:
+                if (trims := await known_trims(client, topic)) and trims.partitioners:
                     self._trims[topic] = trims
         return bool(self._trims)
 
     def concern(self, record: Record) -> bool:
         """Return whether a removed record may have replaced a key's last retained one."""
         trims = self._trims.get(topic_of(record.stream))
-        own = None if trims is None else self._starts.doubting_partition(record, trims)
-        if own is None or not self._patterns.match(stored_name(own)):
-            return False
-        self._partitions[own] = None
-        return True
+        for own in () if trims is None else self._starts.doubting_partitions(record, trims):
+            if self._patterns.match(stored_name(own)):
+                self._partitions[own] = None
+                return True
+        return False
 
     def summary(self, count: int) -> str:
         """Return the message for `count` keys that are left out."""

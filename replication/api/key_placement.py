@@ -37,6 +37,7 @@ HABITUAL_RECORDS: Final = 20
 """Number of records from which even a single key does: a program has placed it."""
 TELLING_KEYS: Final = 20
 """Number of keys from which a lack of any fit shows that a program has placed them."""
+_FIRST_PARTITION_ODDS: Final = 1000
 _WEIGHED_KEYS: Final = 200
 _READ_BYTES: Final = 256 << 10
 _HASH_WEIGHT: Final = 8
@@ -65,26 +66,31 @@ async def fitting_partitioner(reads: Reads, partitions: Sequence[Stream]) -> Par
     return _fit_of_newest(keys, partitions) or DEFAULT_PARTITIONER
 
 
-async def evident_partitioner(reads: Reads, partitions: Sequence[Stream]) -> Partitioner | None:
-    """Return the partitioner that has placed the keys, also before growth or beside another one.
+async def evident_partitioners(reads: Reads, partitions: Sequence[Stream]) -> list[Partitioner]:
+    """Return the partitioners that may have placed the keys, also before growth or side by side.
 
-    It is the default one if the keys are too few to tell, and None if they show that no hash has.
+    These are all if the keys are too few to tell, and none if they show that no hash has.
     """
     count = len(partitions)
 
-    async def weigh(keys: _Places) -> Partitioner | None:
-        weight = _HASH_WEIGHT * len(PARTITIONERS) * count * len(keys)
-        return await reads.decoder.run(weight, partial(_fit_beyond_chance, keys, count))
+    async def weigh(places: _Places, odds: int) -> list[Partitioner]:
+        weight = _HASH_WEIGHT * len(PARTITIONERS) * count * len(places)
+        return await reads.decoder.run(weight, partial(_fits_beyond_chance, places, count, odds))
 
     keys = await _newest_keys(reads, partitions, _used_after_first(partitions))
+    if newest := _fit_of_newest(keys, partitions):
+        return [newest]
     places = _newest_places(keys)[:_WEIGHED_KEYS]
-    if found := _fit_of_newest(keys, partitions) or await weigh(places):
+    if found := await weigh(places, LIKELY_ODDS):
         return found
     if len(places) >= TELLING_KEYS and not all(_fits_any(*each, count) for each in places):
-        return None
-    # The first partition cannot refute a hash: it may have been the only one.
+        return []
+    # The first partition refutes no hash: it may have been the only one, until its newest keys.
     first = _newest_places(await _newest_keys(reads, partitions, [0]))
-    return await weigh(first) or DEFAULT_PARTITIONER
+    for places in first, first[:TELLING_KEYS]:
+        if found := await weigh(places, _FIRST_PARTITION_ODDS):
+            return found
+    return [*PARTITIONERS]
 
 
 def _used_after_first(partitions: Sequence[Stream]) -> list[int]:
@@ -133,16 +139,16 @@ def _fit_of_newest(keys: Sequence[_SampledKey], partitions: Sequence[Stream]) ->
     return best if score(best) else None
 
 
-def _fit_beyond_chance(places: _Places, count_max: int) -> Partitioner | None:
-    """Return the partitioner whose fit, with any number of partitions, is least likely chance."""
-    best, most = None, log(LIKELY_ODDS * len(PARTITIONERS) * (count_max - 1))
+def _fits_beyond_chance(places: _Places, count_max: int, odds: int) -> list[Partitioner]:
+    """Return the partitioners that fit with some number of partitions, at `odds` against chance."""
+    least, found = log(odds * len(PARTITIONERS) * (count_max - 1)), set()
     for count in range(2, count_max + 1):
         possible = [each for each in places if each[1] < count]
         for at, partitioner in enumerate(PARTITIONERS):
             hits = sum([hashes[at] % count == partition for hashes, partition in possible])
-            if (odds := _log_odds(hits, len(possible), 1 / count)) > most:
-                best, most = partitioner, odds
-    return best
+            if _log_odds(hits, len(possible), 1 / count) > least:
+                found.add(partitioner)
+    return sorted(found)
 
 
 def _log_odds(hits: int, tries: int, chance: float) -> float:

@@ -20,7 +20,7 @@ from ..state.stream import Stream
 from ..streams.global_order.order import RecordsRemoved
 from ..streams.global_order.positions import GlobalPosition
 from ..streams.search.searches import has_key_index
-from .key_placement import evident_partitioner
+from .key_placement import evident_partitioners
 from .reads import Reads
 from .topics import Topics
 
@@ -115,12 +115,11 @@ class TopicKeys:
         if not any(each.log_start_offset for each in partitions if each is not found.stream):
             return
         trims = await self._trims_of(topic, partitions)
-        number = trims.doubting_partition(key, number_of(found.stream.name), found.position.entry)
-        if number is None:
-            return
-        own = partitions[number]
-        oldest = await self._reads.position_of(own, own.oldest_offset)
-        if oldest is None or oldest > found.position:
+        number, entry = number_of(found.stream.name), found.position.entry
+        for own in (partitions[each] for each in trims.doubting_partitions(key, number, entry)):
+            oldest = await self._reads.position_of(own, own.oldest_offset)
+            if oldest is not None and oldest < found.position:
+                continue
             name, start = public_name(own.name), own.log_start_offset
             holder = public_name(found.stream.name)
             raise OffsetTrimmed(
@@ -147,7 +146,7 @@ class TopicKeys:
             index = self._reads.order.applied_index
             starts = [each.log_start_offset for each in partitions]
             if not any(starts):
-                return Trims(first.identity, index, [TrimmedPartition(0, 0)] * len(starts), None)
+                return Trims(first.identity, index, [TrimmedPartition(0, 0)] * len(starts), [])
             version = starts, partitioner_of(first.config)
             if (known := self._trims.get(first)) is not None and known[0] == version:
                 return replace(known[1], index=index)
@@ -170,7 +169,9 @@ class TopicKeys:
             for each, start in zip(partitions, starts, strict=True)
         ]
         if len(partitions) == 1:
-            partitioner = None
+            hashes = []
         elif partitioner is None:
-            partitioner = await evident_partitioner(self._reads, partitions)
-        return Trims(partitions[0].identity, order.applied_index, trimmed, partitioner)
+            hashes = await evident_partitioners(self._reads, partitions)
+        else:
+            hashes = [partitioner]
+        return Trims(partitions[0].identity, order.applied_index, trimmed, hashes)

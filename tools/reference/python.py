@@ -57,6 +57,7 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
         client.Job,
         client.LogHandler,
     ),
+    "Tables": (client.SyncTable, client.Table, client.Change),
     "Errors": (
         client.CuteError,
         client.Refused,
@@ -78,12 +79,14 @@ INTERNAL: Final[Mapping[type, set[str]]] = {
     client.SyncProducer: {"begin", "offer", "take_over"},
     client.Consumer: {"fetch", "take"},
     client.Worker: {"fetch", "take"},
+    client.SyncTable: {"keys"},  # as in any mapping
     history.HistoryClient: {*dir(client.Client)},  # documented there
 }
 """Methods without an underscore that are meant for the package's own use, and are left out."""
 BLOCKING: Final[Mapping[type, type]] = {
     client.SyncConsumer: client.Consumer,
     client.SyncWorker: client.Worker,
+    client.SyncTable: client.Table,
 }
 """Blocking wrappers, with the class that documents the methods which they share."""
 _GLUE: Final = "\0"
@@ -108,6 +111,7 @@ def _describe(kind: type) -> Iterator[str]:
         yield from paragraphs(kind)
     texts = attributes(kind)
     fields = [*getattr(kind, "__struct_fields__", getattr(kind, "__dataclass_fields__", ()))]
+    fields += getattr(kind, "_fields", ())
     fields = [name for name in fields if not name.startswith("_")]
     if fields:
         types = {name: note for base in kind.__mro__[::-1] for name, note in _notes(base).items()}
@@ -132,7 +136,8 @@ def _describe(kind: type) -> Iterator[str]:
 
 
 def _notes(kind: type) -> Mapping[str, str]:
-    return {name: str(note) for name, note in inspect.get_annotations(kind).items()}
+    notes = inspect.get_annotations(kind).items()
+    return {name: str(getattr(note, "__forward_arg__", note)) for name, note in notes}
 
 
 def _cell(note: str) -> str:

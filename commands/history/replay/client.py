@@ -6,11 +6,12 @@ import os
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from cute_logger.client.api.partial_results import PartialResults
 from cute_logger.client.api.read_options import ReadOptions
 from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import InvalidRequest
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.global_order.pages import ReadPages
 from cute_logger.client.global_order.topic_pages import TopicPages
@@ -87,6 +88,13 @@ class AsyncHistoryClient(AsyncClient):
         replay = partial(self._source.topic_pages, name, timeout=timeout)
         return super()._new_topic_pages(name, replay, timeout)
 
+    def table(self, stream: str) -> NoReturn:
+        raise InvalidRequest(
+            f"a table of {stream} would lack the keys that only history has. Use a client without"
+            " history for the retained keys; for all, `read_pages` or `cute read --current"
+            " --history`"
+        )
+
     async def close(self) -> None:
         try:
             await super().close()
@@ -107,7 +115,7 @@ class HistoryClient(Client):
     Those of one transaction come by stream name, not in the order of its parts. Records that the
     location lacks too raise Gap; its `facts["why"]` is `expired`, `missing`, `damaged`, `trim`
     if they were never copied, or `compacted` if a late copy may have missed a tombstone. Searches,
-    queries, counts, `get` and workers cover only the nodes' records.
+    queries, counts, `get` and workers cover only the nodes' records, and `table` is refused.
 
     The other arguments are those of `Client`. `AsyncHistoryClient` is the same for asyncio.
     """

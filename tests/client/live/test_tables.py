@@ -219,8 +219,9 @@ async def test_deleted_stream_raises_until_it_is_restored(log: AsyncClient, node
 
     await log.produce("t", records(a="1", b="1"))
     await cute("create", f"{tmp_path}/backups")
-    await log.produce("t", records(b="2", late="1"))
+    lost = await log.produce("t", records(b="2", late="1"))
     async with log.table("t") as table:
+        await table.wait_for(lost)
         changes = table.changes()
         await log.delete_stream("t")
         with pytest.raises(UnknownStream):
@@ -230,6 +231,8 @@ async def test_deleted_stream_raises_until_it_is_restored(log: AsyncClient, node
         await cute("restore-stream", f"{tmp_path}/backups", "t")
         await table.catch_up()
         assert values(table) == {"a": "1", "b": "1"}
+        with pytest.raises(UnknownStream, match="replaced"):
+            await table.wait_for(lost)
         assert told(await anext(changes)) == [(b"late", b"1", None), (b"b", b"2", b"1")]
         await log.delete_stream("t")
         await table.wait_for(await log.produce("t", "1", key="new", create=True))
@@ -240,6 +243,17 @@ async def test_deleted_stream_raises_until_it_is_restored(log: AsyncClient, node
             await anext(changes)
     with pytest.raises(UnknownStream):
         await log.table("t").__aenter__()
+
+
+async def test_write_to_a_partition_of_a_predecessor_is_not_included(log: AsyncClient) -> None:
+    await log.alter_stream("t", partitions=2)
+    async with log.table("t") as table:
+        await table.wait_for(lost := await log.transact([TxAppend("t@1", records(a="1"))]))
+        await log.delete_stream("t")
+        await log.create_stream("t", partitions=2)
+        await table.wait_for(await log.produce("t@1", records(b="1")))
+        with pytest.raises(UnknownStream, match="replaced"):
+            await table.wait_for(lost)
 
 
 async def test_replaced_cluster_reloads(log: AsyncClient, node: Any) -> None:

@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 import pytest
 
-from cute_logger.client import AsyncClient, Record
+from cute_logger.client import AsyncClient, InvalidRequest, Record
 from cute_logger.history import AsyncHistoryClient
 
 from .conftest import OLD_MS, Site
@@ -32,6 +32,12 @@ async def test_trim_keeps_what_a_group_needs_in_the_first_partition(site: Site) 
     assert result["kept"] == {"offset": 1, "reason": "group billing has not read them"}
     assert [each.log_start_offset for each in await site.log.streams("logs")] == [1, 3]
     assert [each.name for each in site.path.glob("stream=*")] == ["stream=logs"]
+
+
+async def test_history_client_has_no_table_without_the_trimmed_keys(site: Site) -> None:
+    async with AsyncHistoryClient(site.path, site.server) as replay:
+        with pytest.raises(InvalidRequest, match="--current --history"):
+            replay.table("logs")
 
 
 async def test_copy_and_replay_continue_after_partitions_are_added(site: Site) -> None:

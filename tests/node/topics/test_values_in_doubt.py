@@ -66,7 +66,7 @@ async def test_value_from_before_growth_does_not_return(log, node, shell, outcom
     (staying, _) = keys_of(0)
     await log.produce("t", [Record("old", KEY), Record("only", staying)], create=True)
     await log.alter_stream("t", partitions=2)
-    await log.produce("t@1", "new", key=KEY)
+    await log.produce("t", "new", key=KEY)
     async with log.table("t") as table:
         assert await outcome() == b"new"
         await log.trim("t@1", 1)
@@ -127,6 +127,28 @@ async def test_topic_without_a_partitioner_has_the_hash_of_its_keys(log, outcome
     await log.trim("t@1", 1)
     assert (await outcome(first), await outcome(moved)) == (b"placed", "doubt")
     assert "partitioner" not in (await log.stream("t")).config
+
+
+async def test_every_hash_counts_if_no_key_shows_one(log, outcome) -> None:
+    key = keys_of(1, "crc32")[0]
+    await log.produce("t", "old", key=key, create=True)
+    await log.alter_stream("t", partitions=2)
+    await log.produce("t@1", "new", key=key)
+    await log.trim("t@1", 1)
+    assert await outcome(key) == "doubt"
+
+
+async def test_newest_keys_of_a_grown_first_partition_show_the_hash(log, outcome) -> None:
+    keys = [b"k%d" % each for each in range(100)]
+    await log.produce("t", [Record("old", key) for key in keys], create=True)
+    await log.alter_stream("t", partitions=4)
+    for number in range(4):
+        own = [key for key in keys if partition_of(key, 4, "crc32") == number]
+        await log.produce(f"t@{number}", [Record("new", key) for key in own])
+        await log.trim(f"t@{number}", len(own) if number else 0)
+    async with log.table("t") as table:
+        staying = {key: b"new" for key in keys if partition_of(key, 4, "crc32") == 0}
+        assert {key: record.value for key, record in table.items()} == staying
 
 
 async def test_first_partition_shows_the_hash_if_no_other_has_keys(log, outcome) -> None:
@@ -210,7 +232,7 @@ async def test_compaction_is_no_loss(start_node) -> None:
 
 @pytest.mark.real
 async def test_history_dispels_the_doubt(log, shell, tmp_path) -> None:
-    await log.create_stream("t", partitions=2)
+    await log.create_stream("t", {"partitioner": "murmur2"}, partitions=2)
     await log.produce("t@0", [Record("only", KEY), Record("old", OTHER)])
     await log.produce("t@1", "new", key=OTHER)
     assert (await shell(f"history copy t {tmp_path}/history")).code == 0
