@@ -1,28 +1,31 @@
 """The reader that loads a table, and keeps it equal to one that would be loaded now.
 
-It reads the global order, and changes the table only when it has caught up. A state on the way
-could be one that the stream never had, since compaction removes parts of transactions.
+It reads the global order, and changes the table only to a state that the stream has had. That is
+so at the stream's end. Elsewhere a value may be missing, which compaction has removed for a later
+one; so a reader that writers outrun stops only beyond all that compaction has covered.
 
 A long poll brings new records. Besides, a *check* every second asks for the stream's trims by a
-linearizable read, and then reads to the end. That bounds the table's age whichever node responds,
-and shows what no page does: a trim behind the reader.
+linearizable read, and then reads at least that far. That bounds the table's age whichever node
+responds, and shows what no page does: a trim behind the reader.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from operator import attrgetter
 from time import monotonic
 from typing import Final
 
-from ..common.partitions import is_partition, number_of
+from ..common.partitions import is_partition, number_of, public_name
 from ..common.trims import Trims
 from .aio.iterators import mark_retrieved
-from .api.base import Calls
 from .api.reads import PAGE_BYTES
+from .api.streams import StreamCalls
 from .api.trims import PartitionStarts, known_trims
 from .errors import ClientUnusable, CuteError, Gap, Refused, SessionLost, UnknownStream
 from .global_order.calls import PAGE_RECORDS, POLL_MS
@@ -31,6 +34,7 @@ from .global_order.source import NodePages
 from .host.loggers import OUTAGE_REPEAT_S, WarningLimit, get_logger
 from .host.uptime import uptime_s
 from .models.log import LogPage
+from .models.streams import Receipt
 from .older_nodes.tombstones import level_refusal, refuses_tombstones
 from .older_nodes.trims import table_refusal
 from .record import Record
@@ -44,12 +48,13 @@ CHECK_S: Final = 1.0
 _BACKOFF: Final = Backoff()
 _TOMBSTONE: Final = Record(None)
 _key_of = attrgetter("key")
+_losses_of = attrgetter("partitions", "partitioners")
 
 
 class Follower:
     """One table's position in its stream, and the task that advances it."""
 
-    def __init__(self, client: Calls, stream: str) -> None:
+    def __init__(self, client: StreamCalls, stream: str) -> None:
         self.client, self.stream = client, stream
         self.contents = Contents()
         self.failure: BaseException | None = ClientUnusable(
@@ -73,6 +78,8 @@ class Follower:
         """An event that is set and cleared whenever any of the above changes."""
         self._first = self.position
         self._trims: Trims
+        self._partition_ids: set[str] = set()
+        """The ids that are known to be of the loaded stream's partitions."""
         pages = NodePages(client._caller, client._timeout)
         self._read_page = pages.log_page_reader(replace(self._first, wait_ms=POLL_MS), None)
         self._check_due_at = 0.0
@@ -115,6 +122,20 @@ class Follower:
     def check_soon(self) -> None:
         self._check_due_at = 0.0
         self._wake.set()
+
+    async def check_stream_of(self, receipt: Receipt, timeout: float | None) -> None:
+        """Raise UnknownStream if an append that the table has passed went to a predecessor."""
+        known = self._partition_ids
+        if receipt.stream_id is None or receipt.stream_id in known:
+            return
+        name = public_name(receipt.stream)
+        partition = await self.client.stream(name, consistency="linearizable", timeout=timeout)
+        if partition.id != receipt.stream_id:
+            raise UnknownStream(
+                f"stream {self.stream} was replaced after this write, which may be lost",
+                code="stream_replaced",
+            )
+        known.add(receipt.stream_id)
 
     def _on_end(self, task: asyncio.Task[None]) -> None:
         closed = ClientUnusable(f"the table of {self.stream} is closed")
@@ -194,9 +215,7 @@ class Follower:
             records = [each for each in page.records if each.index > known]
             page = replace(page, records=records, gaps=[g for g in page.gaps if g.through > known])
         newest: dict[bytes, Record] = {}
-        position = self._take(page, self.position, newest)
-        if page.more:
-            position = await self._read_to_end(position, newest)
+        position = await self._read_on(page, self.position, self._trims, partial(_note, newest))
         self.contents.apply(newest)
         self.position = position
         self._report_progress()
@@ -206,8 +225,9 @@ class Follower:
         trims, position = await self._request_trims(self._trims.id), self.position
         newest: dict[bytes, Record] = {}
         if trims.index != position.after:
-            position = await self._read_to_end(replace(position, min_index=trims.index), newest)
-        if _starts_of(trims) != _starts_of(self._trims):
+            page = await self._read(replace(position, min_index=trims.index))
+            position = await self._read_on(page, position, trims, partial(_note, newest))
+        if _losses_of(trims) != _losses_of(self._trims):
             newest = self._after_trim(trims) | newest
         self.contents.apply(newest)
         self._end_check(began_at, position, trims)
@@ -223,19 +243,20 @@ class Follower:
     async def _load(self) -> None:
         began_at = self._begin_check()
         trims = await self._request_trims()
+        page = await self._read(replace(self._first, min_index=trims.index))
+        trims = await self._request_trims(trims.id)  # a trim before the first page is no gap
         records: dict[bytes, Record] = {}
-        position, starts = replace(self._first, min_index=trims.index), PartitionStarts()
-        while True:
-            page = await self._read(position)
-            position = self._take(page, position, records)
-            for key in [each.key for each in page.records if each.value is None]:
+        starts = PartitionStarts()
+
+        def take(read: list[Record]) -> None:
+            _note(records, read)
+            for key in [each.key for each in read if each.value is None]:
                 if key in records and records[key].value is None:
                     del records[key]
-            if trims.partitioner is not None:
-                starts.note(page.records)
-            if not page.more:
-                break
-        trims = await self._request_trims(trims.id)
+            if trims.partitioners:
+                starts.note(read)
+
+        position = await self._read_on(page, self._first, trims, take)
         for key in self._removed_keys(records, trims):
             del records[key]
         if doubtful := _keys_in_doubt(records, trims, starts):
@@ -249,6 +270,7 @@ class Follower:
         for key in doubtful:
             del records[key]
         self.contents.replace(records)
+        self._partition_ids = {trims.id}
         self.failure = None
         self._end_check(began_at, position, trims)
 
@@ -279,21 +301,33 @@ class Follower:
                 raise level_refusal(str(position.streams)) from None
             raise
 
-    async def _read_to_end(self, position: LogOptions, newest: dict[bytes, Record]) -> LogOptions:
+    async def _read_on(
+        self,
+        page: LogPage,
+        position: LogOptions,
+        trims: Trims,
+        take: Callable[[list[Record]], None],
+    ) -> LogOptions:
+        """Take the records of `page` and of the next ones, up to a state that the stream has had
+        and that is no older than `trims`. Return the position there. Raises Gap.
+        """
+        goal = trims.index
         while True:
-            page = await self._read(position)
-            position = self._take(page, position, newest)
-            if not page.more:
-                return position
+            position = self._after(page, position)
+            take(page.records)
+            if position.after >= goal and position.within is None:
+                if page.more:
+                    goal = (await self._request_trims(trims.id)).compacted
+                if position.after >= goal:
+                    return position
+            page = await self._read(replace(position, min_index=goal))
 
-    def _take(self, page: LogPage, position: LogOptions, newest: dict[bytes, Record]) -> LogOptions:
-        """Add a page's records to `newest`, and return the position after it. Raises Gap."""
+    def _after(self, page: LogPage, position: LogOptions) -> LogOptions:
+        """Return the position after a page. Raises Gap."""
         following = position.next_options(page)
         for gap in page.gaps:
             detail = f"the table of {self.stream} has missed removed records ({gap.why})"
             raise Gap(page.after + 1, gap.through + 1, facts={"gaps": page.gaps}, detail=detail)
-        newest.update(zip(map(_key_of, page.records), page.records, strict=True))
-        newest.pop(None, None)  # type: ignore[call-overload]  # the records without a key
         return following
 
     def _removed_keys(self, records: dict[bytes, Record], trims: Trims) -> list[bytes]:
@@ -304,6 +338,11 @@ class Follower:
         names = {*map(attrgetter("stream"), records.values())}
         by_name = {name: starts.get(number_of(name), 0) for name in names}
         return [key for key, each in records.items() if each.offset < by_name[each.stream]]
+
+
+def _note(newest: dict[bytes, Record], records: list[Record]) -> None:
+    newest.update(zip(map(_key_of, records), records, strict=True))
+    newest.pop(None, None)  # type: ignore[call-overload]  # the records without a key
 
 
 def _needs_load(failure: CuteError) -> bool:
@@ -319,8 +358,8 @@ def _starts_of(trims: Trims) -> dict[int, int]:
 def _keys_in_doubt(
     records: dict[bytes, Record], trims: Trims, starts: PartitionStarts
 ) -> list[bytes]:
-    if trims.partitioner is None:
+    if not trims.partitioners:
         return []
     through = max(each.through for each in trims.partitions)
     older = (each for each in records.values() if each.index <= through)
-    return [each.key for each in older if starts.doubting_partition(each, trims)]
+    return [each.key for each in older if any(starts.doubting_partitions(each, trims))]
