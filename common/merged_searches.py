@@ -1,4 +1,4 @@
-"""The request header by which the Python client asks for a topic's search in merged pages."""
+"""The request header by which a client asks for a topic's search in merged pages of msgpack."""
 
 from typing import Final
 

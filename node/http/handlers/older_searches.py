@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from aiohttp import hdrs
-
 from cute_logger.common.merged_searches import MERGED_HEADER
 from cute_logger.replication import levels
 
@@ -15,12 +13,11 @@ def needs_older_pages(request: Request, cursor: str | None) -> bool:
     """Return whether a search must not merge the partitions.
 
     Below the level, a node of 0.17.0 may get the next cursor. A search that began in that order has
-    to end in it. And the client of 0.17.0 would give all records the `stream` of their page: it is
-    the one that asks for msgpack without a `User-Agent`.
+    to end in it. And the client of 0.17.0 would give all records the `stream` of their page. Only
+    its use of msgpack tells it apart behind any proxy, so merged pages in msgpack need a request.
     """
     if request.context.live_replica().status.feature_level < levels.ONE_LOG:
         return True
     if own_cursor(cursor) != cursor:
         return True
-    headers = request.headers
-    return request.wants_msgpack and hdrs.USER_AGENT not in headers and MERGED_HEADER not in headers
+    return request.wants_msgpack and MERGED_HEADER not in request.headers

@@ -71,16 +71,16 @@ async def test_search_covers_all_partitions(node, log, ordered) -> None:
 
 
 async def test_client_of_the_previous_release_gets_one_partition_at_a_time(node, log) -> None:
-    async def page_for(**options: Any) -> dict[str, Any]:
+    async def page_for(headers: dict[str, str]) -> dict[str, Any]:
         url, accept = node.url(f"{SEARCH}?index=level&eq=error"), {"Accept": "application/msgpack"}
-        async with node.http.get(url, headers=accept, **options) as response:
+        async with node.http.get(url, headers=accept | headers) as response:
             return msgspec.msgpack.decode(await response.read())
 
-    page = await page_for(skip_auto_headers=["User-Agent"])
+    page = await page_for({"User-Agent": "a proxy"})
     assert (page["stream"], len(page["records"]), page["cursor"]) == ("logs@0", 5, "1.")
     rest = log.search("logs", "level", eq="error", cursor=page["cursor"])
     assert numbers([each async for each in rest]) == BY_PARTITION[5:]
-    page = await page_for()
+    page = await page_for({"Cute-Merged": "1"})
     assert (page["stream"], page["partitions"]) == ("logs", NAMES)
     assert [each["stream"] for each in page["records"]] == [NAMES[n % 3] for n in COMMITTED]
 
