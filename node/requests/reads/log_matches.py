@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from typing import Final
 
 import msgspec
 
+from cute_logger.common.units import KiB
 from cute_logger.common.where import field_names
 from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.errors import OffsetTrimmed, UnknownStream
@@ -25,11 +27,17 @@ from cute_logger.replication.streams.search.parts import (
     MATCH_BYTES,
     RECORD_BYTES,
     Page,
+    matches,
+    remainder,
     size_of,
+    unpacked_size,
+    weight_of,
 )
 from cute_logger.replication.streams.search.places import Place, Places
 from cute_logger.replication.streams.search.query import Query
 from cute_logger.replication.streams.search.scan import EXPANSION
+from cute_logger.replication.streams.search.where import build_items
+from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.batches.scanned_rows import ScannedRows
 
@@ -40,6 +48,9 @@ from .scan_budget import ScanBudget
 
 _PART_BYTES: Final = 200
 """Memory overhead of a part."""
+_FEW_RECORDS: Final = 32
+_FEW_BYTES: Final = 16 * KiB
+"""Limits of a range of cached records whose scan takes less time than planning a search."""
 
 
 class Matches(Span, frozen=True, gc=False):
@@ -115,6 +126,8 @@ class MatchFinder:
         self._counts: dict[int, int] = {}
         """Number of matches of each stream's latest search, by stream id."""
         self._expansion = EXPANSION
+        self._scans: dict[tuple[str, ...], Query] = {}
+        """The filter's query without indexes, by the sources of its names."""
 
     async def fetch(self, stream: Stream, offset: int, size: int) -> _Found:
         """Search a stream from `offset`, scanning about `size` bytes. Raises RecordsRemoved."""
@@ -152,8 +165,12 @@ class MatchFinder:
 
     async def _search(self, stream: Stream, offsets: range, page: Page, size: int) -> int | None:
         """Fill `page`; return the offset at which to continue, or None at the end of `offsets`."""
+        if not offsets:
+            return None
         reads, wanted = self._reads, self._query.filter
         sources = reads.sources_in(stream, self._names) if self._names else {}
+        if batches := self._few_batches(stream, offsets):
+            return await self._scan(batches, offsets, sources, page)
         # A pattern may cover thousands of streams, which must not all warn of a missing index.
         warned = offsets if self._is_named else range(0)
         planned = reads.searches.filtered(stream, Query([[]]), wanted, sources, warned)
@@ -164,6 +181,33 @@ class MatchFinder:
         reached = await fill(offsets.start, offsets.stop)
         self._expansion = search.expansion
         return reached
+
+    def _few_batches(self, stream: Stream, offsets: range) -> list[Batch]:
+        """Return the batches of `offsets` if they are small and in memory; otherwise none."""
+        if len(offsets) > _FEW_RECORDS or offsets.start < stream.log_start_offset:
+            return []
+        batches = self._reads.cached(stream, offsets.start, _FEW_BYTES)
+        if not batches or batches[0].size > _FEW_BYTES or batches[-1].next_offset < offsets.stop:
+            return []
+        return [each for each in batches if each.base_offset < offsets.stop]
+
+    async def _scan(
+        self, batches: list[Batch], offsets: range, sources: dict[str, str], page: Page
+    ) -> int | None:
+        """Like `_search`, in the result of `_few_batches`."""
+        budget, wanted, is_down = self._budget, self._query.filter, self._is_down
+        if (query := self._scans.get(key := tuple(sources.values()))) is None:
+            query = self._scans[key] = Query(build_items(wanted.where, sources), wanted)
+            query.report_mismatches(budget.mismatches)
+        ordered = batches[::-1] if is_down else batches
+        job = partial(matches, ordered, offsets, query, page, is_down=is_down)
+        reached, _ = await budget.run(job, weight_of(unpacked_size(batches), query.sources))
+        budget.charge(page.scanned_bytes)
+        rest = remainder(offsets, reached, is_down)
+        if page.on_read is not None and (rest or page.records):
+            found = [record.offset for record in page.records]
+            page.on_read(batches, [*found, reached - (not is_down)])
+        return reached if rest else None
 
     def _place_beyond(self, end: StreamOffset) -> Place:
         """Return a position that is beyond the range, but not beyond the stream's next record."""

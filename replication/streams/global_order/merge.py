@@ -188,35 +188,39 @@ class Merge[P: Span]:
 
     @property
     def has_part(self) -> bool:
-        """True if the next `step` returns a part. There must be a `next_index`."""
+        """True if the next `pop` returns a part. There must be a `next_index`."""
         source = self._sources.get(self._heap[0][1].id)
         return source is not None and source.head is not None
 
     async def take(self) -> P | None:
         """Return the next part, or None at the end. Exceptions from `fetch` propagate."""
         while self.next_index is not None:
-            if (part := await self.step()) is not None:
+            if (part := self.pop()) is not None:
                 return part
+            await self.read()
         return None
 
-    async def step(self) -> P | None:
-        """Return the next part, or else read one stream. There must be a `next_index`."""
-        stream = self._heap[0][1]
-        source = self._sources.get(stream.id)
+    def pop(self) -> P | None:
+        """Return the next part; None if it takes a `read`. There must be a `next_index`."""
+        source = self._sources.get(self._heap[0][1].id)
+        if source is None or (part := source.head) is None:
+            return None
+        if part.index != source.mark[0]:
+            source.mark = part.index, source.offset
+        source.offset = part.end if self._sign > 0 else part.start
+        source.head = next(source.parts, None)
+        self._restore_heap(source)
+        return part
+
+    async def read(self) -> None:
+        """Read the stream that may be next, after `pop` has returned None."""
+        source = self._sources.get(self._heap[0][1].id)
         if source is None:
             if (len(self._sources) + 1) % STEP_STREAMS == 0:
                 await next_step()
             source = self._reach_next()
-        part = source.head
-        if part is None:
-            await self._fill_buffer(source)
-        else:
-            if part.index != source.mark[0]:
-                source.mark = part.index, source.offset
-            source.offset = part.end if self._sign > 0 else part.start
-            source.head = next(source.parts, None)
+        await self._fill_buffer(source)
         self._restore_heap(source)
-        return part
 
     def stream_offsets(self, index: int) -> dict[int, StreamOffset]:
         """Return each stream's offset after Raft entry `index`, as a `StreamOffset` by stream id.
@@ -260,7 +264,7 @@ class Merge[P: Span]:
                 heappop(heap)
             return
         key, reached = (sign * head.index, sign * head.number, sign * head.stream.id), heap[0][0]
-        if key[:2] < reached[:2]:
+        if key < reached and key[:2] != reached[:2]:
             # Compaction has emptied these offsets since the spot was found. They now belong to the
             # record above them, which a descending merge has passed: return them at once.
             index, number, _ = key = reached

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Record, TxAppend, TxCommit
-from cute_logger.node.requests.reads import log_pages
+from cute_logger.node.requests.reads import log_pages, pages
 from cute_logger.node.requests.reads.scan_budget import ScanBudget
+from cute_logger.replication.streams.search.searches import Searches
 from support.background import until_settled
 from support.seeds import seeds
 
@@ -182,3 +183,31 @@ async def test_group_is_asked_again_for_records_that_were_read_ahead(node, log):
     await log.transact(commits=[TxCommit("g", "o-t", 6)])
     rest = await paged(node, group="g", after=first["next"])
     assert [each["value"] for each in rest] == ["6", "7", "8"]
+
+
+@pytest.mark.parametrize("order", ["asc", "desc"])
+async def test_tiny_streams_are_scanned_without_a_search_for_each(start_node, monkeypatch, order):
+    node = await start_node()
+    async with AsyncClient([node.config.http_url]) as log:
+        await log.create_stream("o-t", partitions=8)
+        for number in range(24):
+            users = ["a", "b", 7, "a"][: 1 + number % 4]
+            await log.produce(f"o-t@{number % 8}", [event("k", user) for user in users])
+    every = await paged(node, order=order)
+    monkeypatch.delattr(Searches, "build_search")
+    for limit in 1, 4, 1000:
+        found = await paged(node, where="user=a", order=order, limit=limit)
+        assert found == [each for each in every if '"a"' in each["value"]]
+    assert "type_mismatches" in await page(node, where='user="7"', order=order)
+
+
+async def test_slow_page_of_many_batches_ends_before_its_reader_asks_again(node, log, monkeypatch):
+    await log.create_stream("o-t", partitions=2)
+    for _ in range(15):
+        await log.transact([TxAppend(f"o-t@{number % 2}", "x") for number in range(100)])
+    every = await page(node, limit=10_000)
+    assert not every["more"]
+    monkeypatch.setattr(pages, "SEARCH_S", 0)
+    assert len((await page(node, limit=900))["records"]) == 900
+    assert (await page(node, limit=10_000))["more"]
+    assert await paged(node, limit=10_000) == every["records"]
