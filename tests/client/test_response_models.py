@@ -12,7 +12,7 @@ import pytest
 from msgspec import inspect
 
 from cute_logger import ClusterInfo, Lease, NodeInfo, Receipt
-from cute_logger.client.models import cluster, groups, indexes, jobs, streams, tokens
+from cute_logger.client.models import cluster, descriptions, groups, indexes, jobs, streams, tokens
 from cute_logger.client.protocol.wire import MalformedResponse
 from cute_logger.node.http.bodies import BodyTypes
 from cute_logger.node.http.routes import ROUTES
@@ -44,8 +44,8 @@ ANSWERS = [
     Answer(
         f"GET {_STREAM}/records", partial(streams.parse_page, stream="s"), {"partitions", *LOGGED}
     ),
-    Answer(f"GET {_STREAM}", streams.stream_info_from, set()),
-    Answer("GET /v1/streams", streams.streams_from, set(), "streams"),
+    Answer(f"GET {_STREAM}", descriptions.stream_info_from, set()),
+    Answer("GET /v1/streams", descriptions.streams_from, set(), "streams"),
     Answer(f"GET {_STREAM}/indexes/{{index}}", indexes.index_from, {"records", "lag"}),
     Answer(f"GET {_STREAM}/indexes", indexes.indexes_from, {"records", "lag"}, "indexes"),
     Answer(
@@ -138,7 +138,7 @@ def test_a_newer_nodes_stream_settings_may_be_of_any_type() -> None:
     config = {"retention.ms": 1, "ratio": 0.5, "names": ["a"], "none": None}
     body = {"name": "s", "log_start_offset": 0, "high_watermark": 0, "bytes": 0, "segments": 0}
     body["last_timestamp"] = None
-    assert streams.stream_info_from(body | {"config": config}).config == config
+    assert descriptions.stream_info_from(body | {"config": config}).config == config
 
 
 @each_answer

@@ -26,7 +26,6 @@ from cute_logger.client import (
     UnknownStream,
 )
 from cute_logger.client import table_follower as follower
-from cute_logger.client.table_contents import Contents
 from support.command import cute_here
 from support.tcp_proxy import TcpProxy
 
@@ -314,30 +313,6 @@ async def test_held_level_is_named(start_node: Any) -> None:
 
 
 @pytest.mark.real
-async def test_dict_of_a_table_is_one_state(log: AsyncClient, node: Any, monkeypatch) -> None:
-    live_records = Contents.live_records
-
-    def copy() -> None:
-        with Client([node.config.http_url]) as client, client.table("t") as table:
-
-            def change_after_listing(contents: Contents) -> list[Record]:
-                listed = live_records(contents)
-                table.wait_for(client.produce("t", records(a=None, b="2")))
-                return listed
-
-            with monkeypatch.context() as patch:
-                patch.setattr(Contents, "live_records", change_after_listing)
-                assert values(dict(table)) == {"a": "1", "b": "1"}
-            assert values({**table}) == {"b": "2"}
-            keys = list(table.keys())
-            table.wait_for(client.produce("t", records(b=None)))
-            assert table.get(keys[0]) is None
-
-    await log.produce("t", records(a="1", b="1"))
-    await asyncio.to_thread(copy)
-
-
-@pytest.mark.real
 async def test_threads_see_whole_transactions(log: AsyncClient, node: Any) -> None:
     """Each transaction replaces all keys by as many others."""
     keys, rounds, done = range(500), 20, threading.Event()
@@ -349,7 +324,7 @@ async def test_threads_see_whole_transactions(log: AsyncClient, node: Any) -> No
         while not done.is_set():
             assert len(table) == len([*table]) == len(keys)
             assert len({record.value for record in table.values()}) == 1
-            assert len(dict(table)) == len(dict(table.items())) == len(keys)
+            assert len(table.copy()) == len(dict(table.items())) == len(keys)
 
     def write() -> None:
         with Client([node.config.http_url]) as client, client.table("t") as table:

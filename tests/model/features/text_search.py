@@ -5,13 +5,14 @@ from __future__ import annotations
 from contextlib import aclosing
 from typing import Any
 
-from cute_logger.client import Record, UnknownKey
+from cute_logger.client import Gap, Record, UnknownKey
 from support.text_search import contains, readings
 
 from ..compare import View, reader
 from ..contents import EPOCH_MS, SPAN_MS
 from ..model import Row, expect, require, rows_of, short
 from ..run import listed
+from .exports import may_be_in_doubt
 from .indexes import items_of, matches, some_query
 
 
@@ -111,6 +112,11 @@ async def _check_newest(view: View, topic: str, rows: dict[str, list[Row]]) -> N
         record = await view.log.get(topic, key, partition="all")
     except UnknownKey:
         require(not newest or any(row.value is None for _, row in newest), f"{what} was not found")
+    except Gap:
+        partitions = view.run.model.topic(topic)
+        holders = [each for each in partitions if each.name in dict(newest)]
+        is_in_doubt = any(may_be_in_doubt(partitions, each, key) for each in holders)
+        require(is_in_doubt, f"{what} is in doubt")
     else:
         found = (record.stream, *rows_of([record]))
         require(found in newest, f"{what}: expected one of {short(newest)}, got {short(found)}")

@@ -266,7 +266,7 @@ METHODS: Table = {
     ],
     "search_pages": [reads("search_pages", "by-key", prefix="k")],
     "stream": [Row(call("stream", "NAME"), rows.ALL_PARTITIONS, rows.NOTHING)],
-    "streams": [Row(call("streams", "NAME"), rows.ALL_LISTED, rows.ONE_LISTED)],
+    "streams": [Row(call("streams", "NAME"), rows.ALL_LISTED, rows.FIRST_LISTED)],
     "table": [reads("table")],
     "tail": [follows("tail", start="-1h"), follows("tail", start=0)],
     "tail_log": [follows("tail_log", after=0)],

@@ -196,6 +196,7 @@ INVALID_PATTERN = fails(r"streams\[0\]", "TOPIC@0")
 """A token's patterns cover whole topics, so they cannot name a partition."""
 ONE_LISTED = shows("TOPIC", without=("name.{0,3}TOPIC@",))
 """The listing has only the first partition, whose description still names the others."""
+FIRST_LISTED = shows("name.{0,3}TOPIC@0", without=("name.{0,3}TOPIC(?!@0)",))
 ALL_LISTED = shows("name.{0,3}TOPIC@1", "name.{0,3}TOPIC@2")
 ALTERED = changes(retention=[77, 77, 77])
 APPENDED_BY_KEY = changes(end=[0, 2, 3])
