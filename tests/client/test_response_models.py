@@ -51,7 +51,7 @@ ANSWERS = [
     Answer(
         f"GET {_STREAM}/search",
         indexes.search_page_from,
-        {"log_start_offset", "term", "lag_ms", "types", "terms", *LOGGED},
+        {"log_start_offset", "trimmed", "term", "lag_ms", "types", "terms", *LOGGED},
     ),
     Answer(f"POST {_POSITION}/lease", groups.lease_from, {"high_watermark", "term"}),
     Answer(f"PUT {_POSITION}/offset", groups.commit_receipt_from, {"term"}),
