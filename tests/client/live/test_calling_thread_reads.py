@@ -228,7 +228,7 @@ async def test_error_of_a_signal_handler_is_not_taken_for_a_malformed_response(
         "decode_record",
         "decode_record_list",
         "_decode_with",
-        "_select",
+        "records",
         "from_stored",
     }
     reached = set()
