@@ -31,9 +31,9 @@ class Trims(msgspec.Struct, frozen=True):
     partitions: list[TrimmedPartition]
     """All partitions, by number; for a partition's name, only that one."""
     partitioners: list[Partitioner]
-    """The hashes that may place the topic's keys: its setting, or else those that its newest keys
-    fit; all if these are too few to tell, and none if they fit none. It is also empty unless there
-    are several partitions, of which one has lost records."""
+    """The hashes that may place the topic's keys: its setting, and those that its newest keys
+    fit. Without a setting, it has all if these are too few to tell, and none if they fit none. It
+    is also empty unless there are several partitions, of which one has lost records."""
     compacted: int = 0
     """Raft index after which no record has made compaction remove an earlier one. A reader that
     stops before it may lack a key's value of that time."""

@@ -37,7 +37,8 @@ HABITUAL_RECORDS: Final = 20
 """Number of records from which even a single key does: a program has placed it."""
 TELLING_KEYS: Final = 20
 """Number of keys from which a lack of any fit shows that a program has placed them."""
-_FIRST_PARTITION_ODDS: Final = 1000
+_STRONG_ODDS: Final = 1000
+"""Odds against chance that the first partition needs, and any hash beside the topic's setting."""
 _WEIGHED_KEYS: Final = 200
 _READ_BYTES: Final = 256 << 10
 _HASH_WEIGHT: Final = 8
@@ -66,10 +67,13 @@ async def fitting_partitioner(reads: Reads, partitions: Sequence[Stream]) -> Par
     return _fit_of_newest(keys, partitions) or DEFAULT_PARTITIONER
 
 
-async def evident_partitioners(reads: Reads, partitions: Sequence[Stream]) -> list[Partitioner]:
+async def evident_partitioners(
+    reads: Reads, partitions: Sequence[Stream], setting: Partitioner | None
+) -> list[Partitioner]:
     """Return the partitioners that may have placed the keys, also before growth or side by side.
 
-    These are all if the keys are too few to tell, and none if they show that no hash has.
+    Without the topic's `setting`, these are all if the keys are too few to tell, and none if they
+    show that no hash has. Beside it, the keys may show another: Kafka's clients ignore it.
     """
     count = len(partitions)
 
@@ -78,6 +82,14 @@ async def evident_partitioners(reads: Reads, partitions: Sequence[Stream]) -> li
         return await reads.decoder.run(weight, partial(_fits_beyond_chance, places, count, odds))
 
     keys = await _newest_keys(reads, partitions, _used_after_first(partitions))
+    if setting is not None:
+        shown, at = {setting}, PARTITIONERS.index(setting)
+        for sample in keys, await _newest_keys(reads, partitions, [0]):
+            places = _newest_places(sample)[:_WEIGHED_KEYS]
+            for part in places, places[:TELLING_KEYS]:
+                if any(hashes[at] % count != partition for hashes, partition in part):
+                    shown.update(await weigh(part, _STRONG_ODDS))
+        return sorted(shown)
     if newest := _fit_of_newest(keys, partitions):
         return [newest]
     places = _newest_places(keys)[:_WEIGHED_KEYS]
@@ -88,7 +100,7 @@ async def evident_partitioners(reads: Reads, partitions: Sequence[Stream]) -> li
     # The first partition refutes no hash: it may have been the only one, until its newest keys.
     first = _newest_places(await _newest_keys(reads, partitions, [0]))
     for places in first, first[:TELLING_KEYS]:
-        if found := await weigh(places, _FIRST_PARTITION_ODDS):
+        if found := await weigh(places, _STRONG_ODDS):
             return found
     return [*PARTITIONERS]
 

@@ -168,10 +168,7 @@ class TopicKeys:
             TrimmedPartition(start, through.get(each.identity, each.first_index) if start else 0)
             for each, start in zip(partitions, starts, strict=True)
         ]
-        if len(partitions) == 1:
-            hashes = []
-        elif partitioner is None:
-            hashes = await evident_partitioners(self._reads, partitions)
-        else:
-            hashes = [partitioner]
+        hashes = []
+        if len(partitions) > 1:
+            hashes = await evident_partitioners(self._reads, partitions, partitioner)
         return Trims(partitions[0].identity, order.applied_index, trimmed, hashes)

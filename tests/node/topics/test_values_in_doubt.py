@@ -138,17 +138,32 @@ async def test_every_hash_counts_if_no_key_shows_one(log, outcome) -> None:
     assert await outcome(key) == "doubt"
 
 
-async def test_newest_keys_of_a_grown_first_partition_show_the_hash(log, outcome) -> None:
+@pytest.mark.parametrize("config", [{}, {"partitioner": "murmur2"}])
+async def test_newest_keys_of_a_grown_first_partition_show_the_hash(log, outcome, config) -> None:
     keys = [b"k%d" % each for each in range(100)]
-    await log.produce("t", [Record("old", key) for key in keys], create=True)
+    await log.create_stream("t", config)
+    await log.produce("t", [Record("old", key) for key in keys])
     await log.alter_stream("t", partitions=4)
     for number in range(4):
         own = [key for key in keys if partition_of(key, 4, "crc32") == number]
         await log.produce(f"t@{number}", [Record("new", key) for key in own])
         await log.trim(f"t@{number}", len(own) if number else 0)
     async with log.table("t") as table:
-        staying = {key: b"new" for key in keys if partition_of(key, 4, "crc32") == 0}
-        assert {key: record.value for key, record in table.items()} == staying
+        hashes = ["crc32", *config.values()]
+        staying = [key for key in keys if not any(partition_of(key, 4, each) for each in hashes)]
+        values = {key: record.value for key, record in table.items()}
+        assert values == dict.fromkeys(staying, b"new")
+
+
+@pytest.mark.parametrize("kept", [0, 20])
+async def test_hash_of_a_writer_counts_beside_the_setting(log, outcome, kept: int) -> None:
+    """Kafka's clients hash keys themselves, whatever the first routed append has set."""
+    await log.create_stream("t", {"partitioner": "murmur2"}, partitions=2)
+    (moved, *others), staying = keys_of(1, "crc32", 21), keys_of(0, "crc32", 20 - kept)
+    await log.produce("t@0", [Record("old", key) for key in (moved, *staying)])
+    await log.produce("t@1", [Record("new", key) for key in (moved, *others)])
+    await log.trim("t@1", 21 - kept)
+    assert await outcome(moved) == "doubt"
 
 
 async def test_first_partition_shows_the_hash_if_no_other_has_keys(log, outcome) -> None:
