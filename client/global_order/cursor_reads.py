@@ -116,6 +116,9 @@ class CursorCalls(LogCalls, StreamCalls, ReadCalls):
         name = public_name(stream)
 
         async def tombstones_from(page: Page) -> int | None:
+            reported = page._tombstones_from
+            if reported or (reported == 0 and not watch.is_strict):  # older nodes report none
+                return reported
             info = await self.stream(name, consistency="local", after=page.index, timeout=timeout)
             return info.tombstones_from if info.id == page.stream_id else None
 

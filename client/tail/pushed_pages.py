@@ -131,6 +131,7 @@ class PushedPages:
             head.lag_ms,
             None,
             head.id,
+            _tombstones_from=None,
         )
 
     def _required_index(self) -> int | None:

@@ -42,7 +42,9 @@ ANSWERS = [
     Answer("POST /v1/cluster/members", cluster.node_from, set()),
     Answer(f"POST {_STREAM}/records", streams.receipt_from, set()),
     Answer(
-        f"GET {_STREAM}/records", partial(streams.parse_page, stream="s"), {"partitions", *LOGGED}
+        f"GET {_STREAM}/records",
+        partial(streams.parse_page, stream="s"),
+        {"partitions", "tombstones_from", *LOGGED},
     ),
     Answer(f"GET {_STREAM}", descriptions.stream_info_from, set()),
     Answer("GET /v1/streams", descriptions.streams_from, set(), "streams"),

@@ -220,5 +220,6 @@ OF_BATCHES: Final = {
     "Cute-High-Watermark": "As `high_watermark` in JSON.",
     "Cute-Lag-Ms": "As `lag_ms` in JSON.",
     "Cute-Stream-Id": "As `id` in JSON.",
+    "Cute-Tombstones-From": "As `tombstones_from` in JSON.",
     "Cute-Why": "As `why` in JSON.",
 }

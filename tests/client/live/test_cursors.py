@@ -349,6 +349,39 @@ async def test_readers_of_records_do_not_ask_for_tombstones(log, partitions, mon
     assert not any(asked)
 
 
+@pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.parametrize("filters", [{}, {"contains": "x"}])
+async def test_pages_of_a_plain_stream_need_no_further_requests(
+    log, monkeypatch, is_compacted, filters
+) -> None:
+    await log.create_stream("s", COMPACTED if is_compacted else {})
+    for number in range(5):
+        await log.produce("s", [Record(b"x", b"k%d" % number), Record(b"y", b"same")])
+    if is_compacted:
+        await remove_tombstone(log, b"same")
+    further, call = [], ClusterCaller.call
+
+    async def noted(caller: ClusterCaller, request: Any, *arguments: Any) -> Any:
+        if request.method == "GET" and not request.path.endswith("/records"):
+            further.append(request.path)
+        return await call(caller, request, *arguments)
+
+    monkeypatch.setattr(ClusterCaller, "call", noted)
+    async for _ in log.read_pages("s", page_records=1, **filters):
+        await log.produce("elsewhere", b"x", create=True)
+    assert further == (["/v1/log"] if is_compacted else [])  # one for the removed tombstone
+
+
+@both_kinds
+async def test_descending_read_from_a_removed_beginning_is_refused(log, partitions) -> None:
+    await log.create_stream("s", partitions=partitions)
+    await log.produce("s@0", [b"a", b"b"])
+    assert await log.read("s", 0, order="desc") == []
+    await log.trim("s@0", 1)
+    with pytest.raises(OffsetTrimmed):
+        await log.read("s", 0, order="desc")
+
+
 @both_kinds
 async def test_cursor_belongs_to_its_stream(log, partitions) -> None:
     for name in "s", "other":
