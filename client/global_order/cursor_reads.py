@@ -114,13 +114,18 @@ class CursorCalls(LogCalls, StreamCalls, ReadCalls):
         self, stream: str, watch: TombstoneWatch, timeout: float | None
     ) -> TombstoneCheck:
         name = public_name(stream)
+        described: tuple[int, int | None] | None = None  # a page's index, and the result for it
 
         async def tombstones_from(page: Page) -> int | None:
+            nonlocal described
             reported = page._tombstones_from
             if reported or (reported == 0 and not watch.is_strict):  # older nodes report none
                 return reported
-            info = await self.stream(name, consistency="local", after=page.index, timeout=timeout)
-            return info.tombstones_from if info.id == page.stream_id else None
+            if described is None or described[0] != page.index:
+                index = page.index
+                info = await self.stream(name, consistency="local", after=index, timeout=timeout)
+                described = index, info.tombstones_from if info.id == page.stream_id else None
+            return described[1]
 
         async def is_concerned() -> bool:
             probe = LogOptions(name, 1, limit=1, max_bytes=1, began=watch.began or 0)

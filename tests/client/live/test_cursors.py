@@ -372,6 +372,23 @@ async def test_pages_of_a_plain_stream_need_no_further_requests(
     assert further == (["/v1/log"] if is_compacted else [])  # one for the removed tombstone
 
 
+async def test_pages_of_one_raft_index_share_a_description(log, monkeypatch) -> None:
+    await log.create_stream("s", {"cleanup.policy": "compact"})
+    await log.produce("s", b"x", key="first")
+    _, cursor = await read_all(log, "s")
+    for _ in range(5):
+        await log.produce("s", [Record(b"y", b"a"), Record(b"x", b"b")])
+    paths, call = [], ClusterCaller.call
+
+    async def noted(caller: ClusterCaller, request: Any, *arguments: Any) -> Any:
+        paths.append(request.path)
+        return await call(caller, request, *arguments)
+
+    monkeypatch.setattr(ClusterCaller, "call", noted)
+    pages = [page async for page in log.read_pages("s", cursor, page_records=1, contains="x")]
+    assert paths.count("/v1/streams/s%400") == len({page.index for page in pages}) < len(pages)
+
+
 @both_kinds
 async def test_descending_read_from_a_removed_beginning_is_refused(log, partitions) -> None:
     await log.create_stream("s", partitions=partitions)
