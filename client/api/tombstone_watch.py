@@ -1,4 +1,4 @@
-"""What a reader's cursors say about the tombstones that compaction removed ahead of it.
+"""The mark in a reader's cursors for the tombstones that compaction removed ahead of it.
 
 A program that misses a tombstone may hold a deleted key for ever. A reader that starts at a cursor
 therefore raises Gap. Any other goes on, since its program may not care, but marks its later
