@@ -156,6 +156,7 @@ def test_sqlite_continues_at_an_offset_and_in_a_topic(log: Client, page: Program
             CREATE TABLE progress (id PRIMARY KEY, next);
             INSERT INTO progress VALUES (1, 1);
         """)
+    log.produce("orders", [*ORDERS])
     check_offset_then_topic(log, page, program, {}, lambda: customers(path))
 
 
@@ -168,7 +169,6 @@ def check_offset_then_topic(
 ) -> None:
     """Run a program whose database has the next offset 1, while its stream becomes a topic."""
     program = page.as_reader(program, "orders")
-    log.produce("orders", [*ORDERS])
     with page.started(program, variables):
         until_blocking(lambda: counted() == {b"alice": 1, b"bob": 1})
     for count in 1, 2:
@@ -204,7 +204,8 @@ def test_postgresql_continues_at_an_offset_and_in_a_topic(log: Client, page: Pro
         db.execute("CREATE TABLE customers (name bytea PRIMARY KEY, orders bigint)")
         db.execute("CREATE TABLE progress (stream text PRIMARY KEY, done bigint)")
         db.execute("INSERT INTO progress VALUES ('orders', 0)")
-        db.execute(conversion)
+        log.produce("orders", [*ORDERS])
+        db.execute(conversion.replace("CURSOR", log.read_page("orders", 1, until=1).cursor))
         check_offset_then_topic(
             log, page, program, variables, lambda: dict(db.execute("SELECT * FROM customers"))
         )

@@ -58,7 +58,7 @@ async def compare(rows: list[Row], plain: Twin, topic: Twin, rng: Random) -> Cou
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(extent(2, 20)))
+@pytest.mark.parametrize("seed", seeds(extent(1, 20)))
 async def test_topic_equals_plain_stream(cluster, tmp_path, seed: int) -> None:
     urls, results = [node.config.http_url for node in cluster], Counter()
     async with AsyncClient(urls) as log:
