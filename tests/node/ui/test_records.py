@@ -196,7 +196,7 @@ async def test_search_shows_its_progress(shared_cluster: ProcessCluster, visit) 
         await log.create_stream("far")
         await log.produce("far", "wanted", key="k")
         for _ in range(45):
-            await log.produce("far", "other")
+            await log.produce("far", "other" * 60_000)  # a scan takes small batches together
         await log.lease("far", "far", member="somebody", ttl_ms=600_000)
     tab = await visit(f"{shared_cluster.url('n1')}/#/groups/far")
     await tab.get_by_text("somebody expires in ").wait_for()

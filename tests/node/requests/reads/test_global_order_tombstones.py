@@ -111,12 +111,19 @@ async def test_tail_that_keeps_up_has_no_gap(node, log, topic):
     options = replace(FIRST, limit=100, wait_ms=5000, is_endless=True)
     tail = LogPages(log._source.log_pages, options, "raise").follow(lambda: None)
     await anext(tail)
+
+    async def next_keys() -> list[bytes]:
+        """Pass over the empty pages of a wait. A gap would raise."""
+        while not (found := keys(await anext(tail))):
+            pass
+        return found
+
     for key in "gone", "kept":
         await delete(log, key)
-        assert keys(await anext(tail)) == [key.encode()]
+        assert await next_keys() == [key.encode()]
         await compact(node, log)
     await log.produce("t", "2", key="new")
-    assert keys(await anext(tail)) == [b"new"]
+    assert await next_keys() == [b"new"]
     await tail.aclose()
 
 

@@ -157,7 +157,7 @@ async def test_search_command_covers_all_partitions(node, log, ordered, in_range
         done = await cute_here(*command, *words, "--all-partitions", "--json")
         lines = [json.loads(each) for each in done.stdout.splitlines()]
         assert (done.code, done.stderr) == (0, "")
-        assert all("index" not in each for each in lines)
+        assert all(("index" in each) is (ordered is COMMITTED) for each in lines)
         return numbers([Record(each["value"], stream=each["stream"]) for each in lines])
 
     command = ("search", "--server", node.config.http_url, "logs")
