@@ -196,15 +196,20 @@ async def test_search_shows_its_progress(shared_cluster: ProcessCluster, visit) 
         await log.create_stream("far")
         await log.produce("far", "wanted", key="k")
         for _ in range(45):
-            await log.produce("far", "other" * 60_000)  # a scan takes small batches together
+            await log.produce("far", "other")
         await log.lease("far", "far", member="somebody", ttl_ms=600_000)
     tab = await visit(f"{shared_cluster.url('n1')}/#/groups/far")
     await tab.get_by_text("somebody expires in ").wait_for()
     may_answer = asyncio.Event()
 
     async def entry_by_entry(route) -> None:
+        """Cut the page after its first entry, as a long scan would; this one ends at once."""
         await may_answer.wait()
-        await route.continue_(url=f"{route.request.url}&max_bytes=1")
+        response = await route.fetch()
+        page = await response.json()
+        records = [each for each in page["records"] if each["index"] == page["until"]]
+        cut = {"records": records, "next": page["until"] - 1, "more": not records}
+        await route.fulfill(response=response, json=page | cut)
 
     await tab.route(re.compile(r"/v1/log\?"), entry_by_entry)
     await tab.goto(f"{shared_cluster.url('n1')}/#/log?streams=far&key=k")
