@@ -163,7 +163,7 @@ async def test_gap_that_ends_a_tail_names_its_partition(clicks) -> None:
         await log.trim("clicks@2", 1)
     done = await cute("tail", "clicks", "--from", "0", "--server", url)
     assert done.code == 1
-    assert "partition clicks@2: " in done.stderr
+    assert "stream clicks@2 was trimmed" in done.stderr
     assert "--skip-gaps" in done.stderr
 
 

@@ -34,7 +34,7 @@ BUGS = {
     "a consumer's transaction leaves its commit for later": Bug(
         "client.consumer.consumer:Consumer.transact",
         "commits, idempotency_key=key, timeout=timeout)\n    self._done = done\n"
-        "    self._mark_committed(done)",
+        "    self._mark_committed(done, commits)",
         "[], idempotency_key=key, timeout=timeout)\n    self._done = done",
         "appender copier",
     ),
