@@ -24,6 +24,8 @@ FIRST_PARTITION_HEADER: Final = "Cute-First-Partition"
 _MARK: Final = "@"
 _NUMBER_AT_END: Final = re.compile(r"@([0-9]{1,9})\Z")
 FIRST_SUFFIX: Final = "@0"
+SECOND_SUFFIX: Final = "@1"
+"""The end of the name of the partition that makes a stream a topic."""
 EVERY_PARTITION: Final = "@*"
 """The end of a pattern that matches each partition of its streams."""
 

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Container
 from typing import Final
 
-from ...common.partitions import partition_name, stored_partition
+from ...common.partitions import SECOND_SUFFIX, partition_name, stored_partition
 
 PARTITIONS_MAX: Final = 1_000
 COPY_RECIPE: Final = "docs/reference/topics.md#copying-to-another-number-of-partitions"
@@ -19,7 +19,7 @@ COPY_RECIPE: Final = "docs/reference/topics.md#copying-to-another-number-of-part
 
 def is_topic(streams: Container[str], name: str) -> bool:
     """Return whether `name`, as a bare name, means several partitions of `streams`."""
-    return partition_name(name, 1) in streams
+    return name + SECOND_SUFFIX in streams
 
 
 def partitions_of(streams: Container[str], whole: str) -> list[str]:

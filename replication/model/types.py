@@ -427,3 +427,5 @@ class ReadResult(msgspec.Struct, frozen=True):
     term: int
     lag_ms: int
     """Milliseconds since this node last heard from the leader; 0 on the leader."""
+    tombstones_from: int | None
+    """The stream's `Reads.tombstones_from`, after the records were read."""
