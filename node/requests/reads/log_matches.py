@@ -24,6 +24,7 @@ from cute_logger.replication.streams.global_order.merge import Span
 from cute_logger.replication.streams.global_order.order import RecordsRemoved
 from cute_logger.replication.streams.global_order.positions import GlobalPosition, StreamOffset
 from cute_logger.replication.streams.search.parts import (
+    JOB_COST,
     MATCH_BYTES,
     RECORD_BYTES,
     Page,
@@ -170,7 +171,7 @@ class MatchFinder:
         reads, wanted = self._reads, self._query.filter
         sources = reads.sources_in(stream, self._names) if self._names else {}
         if batches := self._few_batches(stream, offsets):
-            return await self._scan(batches, offsets, sources, page)
+            return await self._scan(batches, offsets, sources, page, size)
         # A pattern may cover thousands of streams, which must not all warn of a missing index.
         warned = offsets if self._is_named else range(0)
         planned = reads.searches.filtered(stream, Query([[]]), wanted, sources, warned)
@@ -192,15 +193,15 @@ class MatchFinder:
         return [each for each in batches if each.base_offset < offsets.stop]
 
     async def _scan(
-        self, batches: list[Batch], offsets: range, sources: dict[str, str], page: Page
+        self, batches: list[Batch], offsets: range, sources: dict[str, str], page: Page, size: int
     ) -> int | None:
         """Like `_search`, in the result of `_few_batches`."""
         budget, wanted, is_down = self._budget, self._query.filter, self._is_down
         if (query := self._scans.get(key := tuple(sources.values()))) is None:
             query = self._scans[key] = Query(build_items(wanted.where, sources), wanted)
             query.report_mismatches(budget.mismatches)
-        ordered = batches[::-1] if is_down else batches
-        job = partial(matches, ordered, offsets, query, page, is_down=is_down)
+        ordered, cost_max = batches[::-1] if is_down else batches, min(size, JOB_COST)
+        job = partial(matches, ordered, offsets, query, page, is_down=is_down, cost_max=cost_max)
         reached, _ = await budget.run(job, weight_of(unpacked_size(batches), query.sources))
         budget.charge(page.scanned_bytes)
         rest = remainder(offsets, reached, is_down)
