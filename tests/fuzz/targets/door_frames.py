@@ -5,10 +5,18 @@ from __future__ import annotations
 import contextlib
 
 from cute_logger.client.protocol.frames import split_frames
-from cute_logger.common.frames import APPEND, FRAME, AppendHead, Frame, MalformedFrame
+from cute_logger.common.frames import (
+    APPEND,
+    FRAME,
+    AppendHead,
+    FollowHead,
+    FollowLogHead,
+    Frame,
+    MalformedFrame,
+)
 from cute_logger.node.frames.append_call import _decode_append
 from cute_logger.node.frames.codec import FrameReader, parse_credit
-from cute_logger.node.frames.connection import _parse_follow_head
+from cute_logger.node.frames.connection import _parse_head
 from cute_logger.node.requests.problems import Problem
 from fuzz.choices import Choices, edited, packed, type_of
 
@@ -77,10 +85,11 @@ def _offer_rows(frame: Frame) -> None:
     else:
         assert sent.stream
         assert 0 < head.timeout_ms <= 60_000
-    try:
-        assert _parse_follow_head(frame.payload).credit > 0
-    except Problem as problem:
-        _check_refused(problem)
+    for kind in FollowHead, FollowLogHead:
+        try:
+            assert _parse_head(frame.payload, kind).credit > 0
+        except Problem as problem:
+            _check_refused(problem)
     with contextlib.suppress(MalformedFrame):
         assert frame.payload == parse_credit(frame.payload).to_bytes(4, "little")
 

@@ -131,8 +131,8 @@ def test_export_lines_are_those_of_the_standard_library() -> None:
     text = "".join(map(chr, range(0x300))) + '\u2028\ufeff\U0001f600", ": {[]}'
     records = [
         Record(text.encode(), b"\xff", {text: text, "": ""}, 2**63 - 1, 0),
-        Record(None, b"", {}, 0, 1),
+        Record(None, b"", {}, 0, 1, stream="s@1", index=7),
     ]
-    lines = [json.dumps({"stream": "s"} | json_shape(r), ensure_ascii=False) for r in records]
-    assert FORMATS["json"](records, "s") == "".join(f"{line}\n" for line in lines).encode()
-    assert FORMATS["json"]([], None) == b""
+    lines = [json.dumps(json_shape(record), ensure_ascii=False) for record in records]
+    assert FORMATS["json"](records) == "".join(f"{line}\n" for line in lines).encode()
+    assert FORMATS["json"]([]) == b""
