@@ -57,9 +57,8 @@ async def test_streams_and_records_are_as_they_were(opened: Opened, name: str) -
     for then in facts_of(name)["streams"]:
         info = asdict(replica.reads.stream(then["name"]))
         records = await read_all(replica, then["name"])
-        assert as_then(info, then) == {
-            key: value for key, value in then.items() if key != "records"
-        }
+        described = {key: value for key, value in then.items() if key != "records"}
+        assert as_then(info, described) == described
         assert records == then["records"]
     assert {info.name for info in replica.reads.streams()} == {
         then["name"] for then in facts_of(name)["streams"]
