@@ -284,11 +284,23 @@ async def test_subscription_waits_for_its_session_while_other_reads_leave(sites:
             await anext(log.tail("orders", after=10**9))
 
 
+async def test_subscriptions_leave_a_learner_that_falls_behind_without_the_setting(
+    tmp_path: Path,
+) -> None:
+    async with two_sites(tmp_path, keep_readers=False) as sites:
+        sites.urls.reverse()
+        async with Readers(sites, TAILS | CONSUMERS) as readers:
+            await readers.expect("old")
+            await until(lambda: not sites.voter.context.readers)
+            await sites.fall_behind("late")
+            await readers.expect("old", "late")
+
+
 async def test_readers_leave_without_the_setting_and_the_finding_names_it(tmp_path: Path) -> None:
     async with two_sites(tmp_path, keep_readers=False) as sites:
         await sites.fall_behind("late")
         sites.urls.reverse()
-        async with Readers(sites, {"tail_log": TAILS["tail_log"]}) as readers:
+        async with Readers(sites, TAILS | CONSUMERS) as readers:
             await readers.expect("old", "late")
         assert (await fetch_at(sites.voter, "n2"))["replica"] == -1
         assert (await fetch_at(sites.learner, "n2"))["error"] == NOT_LEADER
