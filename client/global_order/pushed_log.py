@@ -27,6 +27,8 @@ POLLS_S: Final = 1.0
 """Time for which a reader polls once a subscription has ended, or could not be opened."""
 BEHIND_PAGES: Final = 4
 """Number of consecutive full pages at which a reader counts as behind."""
+SESSION_LAG_S: Final = 2.0
+"""Time for which pages may lack the session's writes. A poll leaves a node that lacks them."""
 
 
 class PushedLog:
@@ -42,6 +44,8 @@ class PushedLog:
         """Raft index for which the node waits before its first page; 0 once that has come."""
         self._ended_at = -inf
         self._full_pages = 0
+        self._expected = 0, 0.0
+        """A session token that pages have yet to reach, and the time since which they should."""
         self._facts: object = None
         """The facts in the latest page of which a change is news."""
         self._ahead: LogPage | None = None
@@ -58,7 +62,7 @@ class PushedLog:
             with suppress(CuteError):
                 follow = self._subscriptions.follow_log
                 self._subscription = await follow(self._streams, self._required_index, query)
-        self._ended_at, self._full_pages = monotonic(), 0
+        self._ended_at, self._full_pages, self._expected = monotonic(), 0, (0, 0.0)
 
     async def page(self, options: LogOptions) -> LogPage | None:
         """Return the page at the position in `options`; None if the reader has to poll for it.
@@ -72,6 +76,8 @@ class PushedLog:
             except CuteError, wire.MalformedResponse:
                 break
             known, self._facts = self._facts, (page.streams, page._ids, page.more)
+            if page.index >= self._expected[0]:
+                self._expected = self._session.index, monotonic()
             if self._should_end(subscription, page):
                 self.close()
             has_news = page.records or page.gaps or page.more or self._facts != known
@@ -112,6 +118,7 @@ class PushedLog:
         return (
             page.within is not None  # the client has split an entry
             or self._full_pages >= BEHIND_PAGES
+            or monotonic() - self._expected[1] >= SESSION_LAG_S
             or (not page.records and page.lag_ms > LAG_MS_MAX)
             or self._subscriptions.has_better_node(subscription, self._streams)
         )

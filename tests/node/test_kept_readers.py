@@ -16,6 +16,7 @@ import pytest
 from cute_logger.client import AsyncClient, SessionLost, UnknownStream
 from cute_logger.client.internal import caller_of
 from cute_logger.client.tail import tail
+from cute_logger.client.transport import endpoints
 from cute_logger.client.transport.endpoints import BEHIND_MS
 from cute_logger.client.transport.routing import leader_watch, site, site_watch
 from cute_logger.commands.backup import create
@@ -294,6 +295,20 @@ async def test_subscriptions_leave_a_learner_that_falls_behind_without_the_setti
             await until(lambda: not sites.voter.context.readers)
             await sites.fall_behind("late")
             await readers.expect("old", "late")
+
+
+async def test_pushed_reader_leaves_a_learner_that_lacks_its_own_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(endpoints, "LEARN_S", math.inf)  # no probe shows the lag
+    async with two_sites(tmp_path, keep_readers=False) as sites:
+        sites.urls.reverse()
+        async with Readers(sites, {"tail_log": TAILS["tail_log"]}) as readers:
+            await readers.expect("old")
+            await asyncio.sleep(5 * QUIET_S)  # for the first probes, and the subscription
+            sites.last_index = sites.voter.replica.status.applied_index
+            await readers.clients["tail_log"].produce("orders", "own")
+            await readers.expect("old", "own")
 
 
 async def test_readers_leave_without_the_setting_and_the_finding_names_it(tmp_path: Path) -> None:

@@ -113,15 +113,15 @@ def read_targets(endpoints: Endpoints) -> list[str]:
 
 def should_move(endpoints: Endpoints, url: str, rotation: int | None = None) -> bool:
     """Return whether a subscription at `url` should move: to the node that `read_from` selects, or
-    without that option from a node that is catching up to a current one, or from a far node to a
-    near one.
+    else from a lagging node to a fit one, or from a far node to a near one.
     """
-    if rotation is None:
-        if (node := endpoints.by_url.get(url)) is not None and node.is_catching_up:
-            return _ranked(endpoints)[0].is_fit
-        return url in endpoints.far and candidates(endpoints)[0] not in endpoints.far
-    targets = read_targets(endpoints)
-    return bool(targets) and targets[rotation % len(targets)] != url
+    if rotation is not None and (targets := read_targets(endpoints)):
+        return targets[rotation % len(targets)] != url
+    node = endpoints.by_url.get(url)
+    is_lagging = node is not None and (node.is_catching_up or node.is_excluded_from_reads)
+    if is_lagging and _ranked(endpoints)[0].is_fit:
+        return True
+    return url in endpoints.far and candidates(endpoints)[0] not in endpoints.far
 
 
 def fitter_than(endpoints: Endpoints, url: str) -> list[str]:

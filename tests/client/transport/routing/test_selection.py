@@ -172,6 +172,20 @@ def test_subscription_moves_only_to_a_selected_node() -> None:
     assert not should_move(topology("leader", n1=LEADERLESS), N2, 0)
 
 
+def test_subscription_leaves_a_lagging_node_if_none_is_selected() -> None:
+    nodes = topology("leader", n1=LEADERLESS, n2=CATCHING_UP)
+    assert [should_move(nodes, url, 0) for url in (N2, N3)] == [True, False]
+    nodes = topology("leader", n1=LEADERLESS)
+    nodes.exclude_from_reads(N2, 0.0)
+    assert [should_move(nodes, url, 0) for url in (N2, N3)] == [True, False]
+
+
+def test_subscription_prefers_the_near_one_of_nodes_that_all_lag() -> None:
+    far = Probe(FAR.latency_s, behind_ms=CATCHING_UP.behind_ms)
+    nodes = topology(n1=far, n2=CATCHING_UP, n3=CATCHING_UP)
+    assert [should_move(nodes, url) for url in (N1, N2, N3)] == [True, False, False]
+
+
 def test_only_less_stale_available_nodes_are_fitter() -> None:
     nodes = topology(n2=LEADERLESS)
     assert fitter_than(nodes, N2) == []
