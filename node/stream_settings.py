@@ -17,8 +17,8 @@ from ..replication.state.settings import (
     CHECKED_KEYS,
     DELETE_IDLE,
     LATER_SETTINGS,
-    NO_PARTITIONER,
     PARTITIONER,
+    UNSET_PARTITIONER,
     conflicting_setting,
     without_later_defaults,
 )
@@ -242,8 +242,8 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
         " and `none`.",
     ),
     PARTITIONER: StreamSetting(
-        NO_PARTITIONER,
-        Choice((NO_PARTITIONER, *PARTITIONERS)),
+        UNSET_PARTITIONER,
+        Choice((UNSET_PARTITIONER, *PARTITIONERS)),
         "The hash that sends a key to its partition: `murmur2` as in Kafka's Java client, `crc32`"
         " as in librdkafka, or `fnv1a` as in Sarama. A topic's first routed append sets it. A"
         " stream's description lists it only if it is set.",

@@ -20,7 +20,9 @@ IMMUTABLE: Final = "immutable"
 POLICY: Final = "cleanup.policy"
 DELETE_IDLE: Final = "delete.idle.ms"
 PARTITIONER: Final = "partitioner"
-NO_PARTITIONER: Final = "unset"
+UNSET_PARTITIONER: Final = "unset"
+FREE_KEYS: Final = "none"
+"""The `partitioner` of a topic whose programs use one key in several partitions on purpose."""
 CHECKED_KEYS: Final = "partitioner.checked"
 """Not a setting, but stored with them: the partitioner and the number of partitions for which a
 leader has found all keys of a compacted topic in place. It is dropped when compaction is turned
@@ -47,7 +49,7 @@ COMPACTED_SEGMENT_MS: Final = 7 * 24 * 3600 * 1000
 
 LATER_SETTINGS: Final[Mapping[str, int | str | bool]] = {
     DELETE_IDLE: -1,
-    PARTITIONER: NO_PARTITIONER,
+    PARTITIONER: UNSET_PARTITIONER,
 }
 """The settings that the first release lacked, with their defaults. Every new one belongs here.
 
@@ -66,9 +68,14 @@ def without_later_defaults(config: StreamConfig) -> dict[str, int | str | bool]:
 
 
 def partitioner_of(config: StreamConfig) -> Partitioner | None:
-    """Return the setting `partitioner`; None if it is unset."""
+    """Return the hash that the setting `partitioner` names, if it names one."""
     value = config.get(PARTITIONER)
     return next((name for name in PARTITIONERS if name == value), None)
+
+
+def has_free_keys(config: StreamConfig) -> bool:
+    """Return whether a key belongs to no partition, so that each partition's keys are its own."""
+    return config.get(PARTITIONER) == FREE_KEYS
 
 
 def checked_keys(partitioner: Partitioner | None, partitions: int) -> dict[str, str]:
