@@ -14,7 +14,13 @@ from typing import Any, get_args
 import click
 
 from ....client.async_client import AsyncClient
-from ....client.errors import CuteError, StreamExists
+from ....client.errors import (
+    CuteError,
+    Forbidden,
+    StreamExists,
+    UnknownIdempotencyKey,
+    UnknownStream,
+)
 from ....client.record import Record
 from ....common.partitions import topic_of
 from ....common.written_dates import DateOrder
@@ -401,7 +407,8 @@ async def _append(
     if isinstance(plan.appends, AtomicAppend):
         records = (await anext(portions)).records
         name = tally.stream  # nodes route it, and find a retry in any partition
-        if router.is_by_key:
+        needs_partition = router.partitioner is not None or plan.appends.if_offset is not None
+        if router.is_by_key and needs_partition and not await _is_retry(client, name, plan.appends):
             name = (await router.route()).partition_for(plan.key)
         with advising_partition(_atomic_advice):
             receipt = await client.produce(
@@ -444,6 +451,17 @@ async def _send_until_stopped(
         tally.stop_at(run.point)
         tally.is_complete = run.has_read_all
         raise click.exceptions.Exit(128 + signals.number)
+
+
+async def _is_retry(client: AsyncClient, stream: str, append: AtomicAppend) -> bool:
+    """Return whether any partition is known to have the append's idempotency key."""
+    if append.idempotency_key is None:
+        return False
+    try:
+        await client.idempotency_receipt(stream, append.idempotency_key)
+    except UnknownIdempotencyKey, UnknownStream, Forbidden:
+        return False
+    return True
 
 
 def _atomic_advice(partition: str) -> str:

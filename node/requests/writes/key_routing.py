@@ -2,8 +2,9 @@
 
 An append by a bare name arrives here with the routing `UNROUTED`, which is right for a plain
 stream. The replica refuses a write whose routing is outdated (`replication/engine/routing.py`), and
-it is then routed again. It still returns a duplicate's receipt. So a retry is submitted to the
-partitions of its first attempt, with a routing that never holds.
+it is then routed again. It still returns a duplicate's receipt. So a retry that cannot be routed as
+its first attempt was is submitted with a routing that never holds. The replica looks for an
+append's idempotency key in all partitions (`replication/engine/idempotency.py`).
 """
 
 from __future__ import annotations
@@ -86,12 +87,19 @@ async def submit_routed[T](
 
 async def route_append(replica: Replica, append: Append, timeout_s: float) -> Append:
     """Return an append by a topic's name as one to its partition. Raises PartitionRequired."""
-    topics, topic = replica.topics, append.stream
-    if append.idempotency_key is not None:
-        for name in topics.partitions_with_key(topic, append.idempotency_key):
-            return replace(append, stream=name, routing=_IMPOSSIBLE)
     if append.producer is not None:
-        return append  # the replica refuses it, unless it is a duplicate
+        return replace(append, routing=_IMPOSSIBLE)
+    try:
+        return await _route_by_keys(replica, append, timeout_s)
+    except Refused:
+        key = append.idempotency_key
+        if key is None or not replica.topics.remembers_key(append.stream, key):
+            raise
+        return replace(append, routing=_IMPOSSIBLE)
+
+
+async def _route_by_keys(replica: Replica, append: Append, timeout_s: float) -> Append:
+    topics, topic = replica.topics, append.stream
     _check_routable(replica, append)
     if append.keyless == append.count:
         return replace(append, routing=topics.routing(topic))
