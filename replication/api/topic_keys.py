@@ -3,33 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
-from typing import Final, NamedTuple, TypeAlias
-from weakref import WeakKeyDictionary
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from ...common.partitioners import DEFAULT_PARTITIONER, Partitioner, partition_of
+from ...common.partitioners import DEFAULT_PARTITIONER, partition_of
 from ...common.partitions import number_of, public_name
-from ...common.trims import TrimmedPartition, Trims
+from ...common.trims import Trims
 from ...storage.batches.record import StoredRecord
 from ..errors import OffsetTrimmed
-from ..model.patterns import compile_patterns
 from ..state.settings import partitioner_of
 from ..state.stream import Stream
-from ..streams.global_order.order import RecordsRemoved
 from ..streams.global_order.positions import GlobalPosition
 from ..streams.search.searches import has_key_index
-from .key_placement import evident_partitioners
 from .reads import Reads
+from .topic_trims import TopicTrims
 from .topics import Topics
 
 FIRST_DEPTH: Final = 1000
 """Offsets that the first round of a scan covers in each partition."""
 _DEPTH_FACTOR: Final = 4
-
-_TrimsVersion: TypeAlias = tuple[list[int], Partitioner | None]
-"""The log start offsets and the setting `partitioner`, on which a stream's `Trims` depend."""
 
 
 class _Found(NamedTuple):
@@ -44,8 +37,7 @@ class TopicKeys:
     def __init__(self, reads: Reads, topics: Topics) -> None:
         self._reads = reads
         self._topics = topics
-        self._trims: WeakKeyDictionary[Stream, tuple[_TrimsVersion, Trims]] = WeakKeyDictionary()
-        """The latest result for each trimmed stream, by its first partition."""
+        self._trims = TopicTrims(reads)
 
     async def last(self, topic: str, key: bytes) -> tuple[str, StoredRecord | None]:
         """Return the key's last committed record in any partition, with that partition's name.
@@ -114,11 +106,11 @@ class TopicKeys:
     ) -> None:
         if not any(each.log_start_offset for each in partitions if each is not found.stream):
             return
-        trims = await self._trims_of(topic, partitions)
+        trims = await self._trims.of(topic, partitions)
         number, entry = number_of(found.stream.name), found.position.entry
-        for own in (partitions[each] for each in trims.doubting_partitions(key, number, entry)):
-            oldest = await self._reads.position_of(own, own.oldest_offset)
-            if oldest is not None and oldest < found.position:
+        for at in trims.doubting_partitions(key, number, entry):
+            own = partitions[at]
+            if not await self._trims.lost_after(own, trims.partitions[at].through, found.position):
                 continue
             name, start = public_name(own.name), own.log_start_offset
             holder = public_name(found.stream.name)
@@ -137,38 +129,5 @@ class TopicKeys:
         Raises UnknownStream, NotReady.
         """
         partitions = self._topics.partitions(name) if is_bare else [self._reads.find(name)]
-        trims = await self._trims_of(name if is_bare else public_name(name), partitions)
+        trims = await self._trims.of(name if is_bare else public_name(name), partitions)
         return replace(trims, compacted=self._reads.order.compacted_through(partitions))
-
-    async def _trims_of(self, name: str, partitions: Sequence[Stream]) -> Trims:
-        first = partitions[0]
-        while True:
-            index = self._reads.order.applied_index
-            starts = [each.log_start_offset for each in partitions]
-            if not any(starts):
-                return Trims(first.identity, index, [TrimmedPartition(0, 0)] * len(starts), [])
-            version = starts, partitioner_of(first.config)
-            if (known := self._trims.get(first)) is not None and known[0] == version:
-                return replace(known[1], index=index)
-            with suppress(RecordsRemoved):
-                trims = await self._find_trims(name, partitions, version)
-                self._trims[first] = version, trims
-                return trims
-            self._reads.find(first.name, first.identity)
-            await self._reads.decoder.pace(0)
-
-    async def _find_trims(
-        self, name: str, partitions: Sequence[Stream], version: _TrimsVersion
-    ) -> Trims:
-        order, (starts, partitioner) = self._reads.order, version
-        gaps = await order.gaps(compile_patterns(name), 0, order.applied_index)
-        through = {gap.id: gap.through for gap in gaps}
-        trimmed = [
-            # A restored partition has no gap for the records that it had lost before.
-            TrimmedPartition(start, through.get(each.identity, each.first_index) if start else 0)
-            for each, start in zip(partitions, starts, strict=True)
-        ]
-        hashes = []
-        if len(partitions) > 1:
-            hashes = await evident_partitioners(self._reads, partitions, partitioner)
-        return Trims(partitions[0].identity, order.applied_index, trimmed, hashes)
