@@ -117,13 +117,14 @@ class PieceMaker:
     def _job(self, number: int, offset: int, job: OpenJob, progress: GroupProgress) -> SavedJob:
         """Return a job as it resumes. One that a worker held is free, and has lost no attempt."""
         if job.lease:
-            return SavedJob(offset, job.key, attempts=max(0, job.attempts - 1))
+            return SavedJob(offset, job.key, attempts=max(0, job.attempts - 1), turn=job.turn)
         if job.free_at <= progress.clock_ms:
-            return SavedJob(offset, job.key, attempts=job.attempts)
+            return SavedJob(offset, job.key, attempts=job.attempts, turn=job.turn)
         due_at = None if job.attempts else self._due_times[number].get(offset)
         if due_at is None:
             due_at = self._saved.timestamp + job.free_at - progress.clock_ms
-        return SavedJob(offset, job.key, min(due_at + CLOCK_LAG_MS, 2**63 - 1), job.attempts)
+        due_at = min(due_at + CLOCK_LAG_MS, 2**63 - 1)
+        return SavedJob(offset, job.key, due_at, job.attempts, job.turn)
 
 
 def _untried_delayed_offsets(partition: SavedPartition) -> Iterator[int]:

@@ -25,6 +25,7 @@ from ..state.commands import (
     CreateStream,
     HoldOffsets,
     OfferJobs,
+    OfferTopicJobs,
     PutGroup,
     ResendLetter,
     Transact,
@@ -170,7 +171,7 @@ class Growth:
 
 def _groups_of(command: Command) -> Sequence[str]:
     """Return the groups that the command creates if they do not exist."""
-    if isinstance(command, CommitOffset | AcquireLease | OfferJobs | WorkJobs):
+    if isinstance(command, CommitOffset | AcquireLease | OfferJobs | OfferTopicJobs | WorkJobs):
         return [command.group]
     if isinstance(command, Transact | HoldOffsets):
         return [commit.group for commit in command.commits]

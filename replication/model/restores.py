@@ -152,6 +152,8 @@ class SavedJob(_Part, frozen=True):
     """Time before which no worker gets the job, in ms."""
     attempts: _Number = 0
     """Number of failed attempts."""
+    turn: _Number = 0
+    """Its place among the open jobs of its key in all partitions; 0 if it waits for none there."""
 
 
 class SavedQueue(_Part, frozen=True):

@@ -284,6 +284,27 @@ class OfferJobs(msgspec.Struct, frozen=True, array_like=True, tag=22):
     """
 
 
+class JobRun(msgspec.Struct, array_like=True):
+    """Consecutive records of one partition. The fields are those of `OfferJobs`."""
+
+    stream: str
+    stream_id: Number
+    start: Number
+    end: Number
+    records: list[tuple[Number, Number, Number]]
+
+
+class OfferTopicJobs(msgspec.Struct, frozen=True, array_like=True, tag=70):
+    """Add records of a topic to a group's job queues, in commit order. It needs feature level 11.
+
+    Apply stops at the first run that it cannot add whole, so that no record overtakes another.
+    """
+
+    group: str
+    runs: list[JobRun]
+    timestamp: Timestamp
+
+
 class WorkJobs(msgspec.Struct, frozen=True, array_like=True, tag=23):
     """A worker's report on its jobs, and its request for more."""
 
@@ -496,6 +517,7 @@ Command: TypeAlias = (
     | SetTokenMode
     | EndSegment
     | OfferJobs
+    | OfferTopicJobs
     | WorkJobs
     | AddPartitions
     | MarkTransaction

@@ -101,6 +101,22 @@ class GroupTable:
     def find(self, group: str, stream: str) -> Position | None:
         return self.position_table.find(group, stream)
 
+    def has_workers(self, group: str, stream: str) -> bool:
+        """Return whether workers use the position, or have used it before it was moved."""
+        is_moved = (self.find(group, stream) or _NOWHERE).had_workers
+        return is_moved or self.jobs.find(group, stream) is not None
+
+    def is_unused(self, group: str, stream: str) -> bool:
+        """Return whether the position is as `start_at_zero` has made it."""
+        position = self.find(group, stream) or _NOWHERE
+        return position.offset == 0 and position.started_at is None and position.lease is None
+
+    def next_to_offer(self, group: str, stream: Stream) -> int:
+        """Return the first retained offset that the group's job queue has not reached."""
+        if (queue := self.jobs.find(group, stream.name)) is not None:
+            return max(queue.read_to, stream.log_start_offset)
+        return max((self.find(group, stream.name) or _NOWHERE).offset or 0, stream.log_start_offset)
+
     def __contains__(self, group: str) -> bool:
         return group in self.position_table.groups()
 
@@ -159,6 +175,11 @@ class GroupTable:
                 started_at = self._start_time()
             if missed and (starts_over or first_unread(stream.name, commit.offset) >= missed.end):
                 missed = None
+        had_workers = (
+            self.feature_level >= levels.ONE_LOG
+            and not commit.may_be_ahead
+            and self.has_workers(commit.group, commit.stream)
+        )
         self.jobs.forget(commit.group, commit.stream)
         offset, negative = (commit.offset, None) if commit.offset >= 0 else (None, commit.offset)
         position = Position(
@@ -170,6 +191,7 @@ class GroupTable:
             negative,
             started_at,
             missed,
+            had_workers,
         )
         self.position_table.put(commit.group, stream.name, position)
         if commit.may_be_ahead:
@@ -225,9 +247,8 @@ class GroupTable:
             lease_id = lease.id
         self.jobs.forget(command.group, command.stream)
         lease = Lease(lease_id, command.member, self.time_ms + command.ttl_ms)
-        self.position_table.put(
-            command.group, stream.name, msgspec.structs.replace(position, lease=lease)
-        )
+        position = msgspec.structs.replace(position, lease=lease, had_workers=False)
+        self.position_table.put(command.group, stream.name, position)
         return LeaseGrant(
             command.group,
             stream.name,

@@ -50,6 +50,8 @@ class Position(msgspec.Struct, frozen=True, array_like=True, gc=False):
     None if it is unknown, as below feature level 10.
     """
     missed: MissedTombstones | None = None
+    had_workers: bool = False
+    """True if a commit has replaced the queue of the group's workers. From feature level 11 on."""
 
 
 Row: TypeAlias = tuple[str, str, Position]

@@ -7,10 +7,11 @@ from functools import lru_cache
 
 from msgspec import msgpack
 
-from ...common.partitions import is_global_order
+from ...common.partitions import is_global_order, topic_of
 from .. import levels
 from ..errors import Refused
 from ..model.epochs import FirstEpochs
+from ..model.partitions import is_topic
 from ..raft.members import Config
 from . import settings as policy
 from .added_partitions import Addition, whole_topic_groups
@@ -22,6 +23,7 @@ from .disk_backlog import DiskBacklog
 from .global_order.positions import order_as_stream
 from .global_order.removals import Removals
 from .groups import GroupTable
+from .jobs import jobs_wake_key
 from .jobs.letter_marks import LetterMarks
 from .kafka.group_metadata import GroupMetadataTable
 from .kafka.open_transactions import OpenTransactionTable
@@ -61,6 +63,7 @@ class ReplicatedState:
         self.log_time = 0
         """Log time in ms, set by `Tick`; at feature level 1, the largest timestamp applied."""
         self.groups = GroupTable()
+        self.groups.jobs.on_release = self.wake_workers
         self.group_metadata = GroupMetadataTable()
         self.letter_marks: dict[str, LetterMarks] = {}
         """The marks of each stream that is known to hold dead letters, by its name."""
@@ -110,6 +113,21 @@ class ReplicatedState:
         self.tokens = TokenTable()
         self.before_removal: Callable[[Stream, TrimStream | DeleteStream], None] | None = None
         """An observer of each trim or deletion that is about to take effect."""
+
+    def wake_workers(self, group: str, stream: str) -> None:
+        """Make a queue's due jobs available, and wake its waiting workers if that concerns them."""
+        if (queue := self.groups.jobs.find(group, stream)) is not None:
+            queue.free_due_jobs(self.groups.time_ms)
+            if queue.has_changes():
+                self.changed.add(jobs_wake_key(group, stream))
+
+    def orders_jobs(self, stream: Stream) -> bool:
+        """Return whether `stream` is a partition whose jobs wait for their keys' jobs in others."""
+        return (
+            self.feature_level >= levels.ONE_LOG
+            and is_topic(self.streams, topic_of(stream.name))
+            and not policy.has_free_keys(stream.config)
+        )
 
     def fork(self, index: int, term: int, timestamp: int) -> None:
         """Record a restore, a forced recovery or a lifted fence: clients may know another history.

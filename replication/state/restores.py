@@ -21,7 +21,7 @@ from ...storage.numbers import Number
 from ..errors import InvalidRequest, Refused
 from ..levels import STREAM_RESTORES
 from ..model.limits import LIMITS, refusal
-from ..model.restores import Piece, SavedKey, SavedPosition, SavedQueue, StreamOutline
+from ..model.restores import Piece, SavedJob, SavedKey, SavedPosition, SavedQueue, StreamOutline
 from .added_partitions import Addition
 from .commands import BeginRestore, Timestamp
 from .groups import GroupTable
@@ -29,8 +29,10 @@ from .idempotency_keys import AppendRecord, KeyTable
 from .jobs import JobTable
 from .jobs.letter_marks import LetterMarks
 from .jobs.queue import OpenJob, time_after
+from .jobs.turns import NO_TURN
 from .packed_keys import SizeTotal
 from .positions import MissedTombstones, Position, PositionTable
+from .settings import has_free_keys
 from .stream import Stream
 
 IDLE_MS: Final = 3_600_000
@@ -194,13 +196,14 @@ class Restore:
 
     def _add_jobs(self, saved: SavedQueue, wall_ms: int, now: int) -> None:
         queue = self.jobs.begin(saved.group, self.names[saved.partition], saved.read_to)
-        queue.load(
-            (
-                job.offset,
-                OpenJob(job.key, time_after(now, max(0, job.due_at - wall_ms)), job.attempts),
-            )
-            for job in saved.jobs
-        )
+
+        def opened(job: SavedJob) -> tuple[int, OpenJob]:
+            free_at = time_after(now, max(0, job.due_at - wall_ms))
+            turn = max(job.turn, queue.last_turn(job.key)) if has_turns and job.key else NO_TURN
+            return job.offset, OpenJob(job.key, free_at, job.attempts, turn=turn)
+
+        has_turns = not has_free_keys(self.row.outline.config)
+        queue.load(map(opened, saved.jobs))
         queue.free_due_jobs(now)
 
     # ---- publication
@@ -232,9 +235,11 @@ class Restore:
         """Move the positions and the jobs to the cluster's table."""
         for group, name, position in self.positions.rows():
             groups.position_table.put(group, name, position)
-        for group, name in self.jobs.queue_keys():
+        queue_keys = self.jobs.queue_keys()
+        for group, name in queue_keys:
             queue = self.jobs.move(group, name, groups.jobs)
             groups.commit_finished_jobs(group, name, queue, timestamp)
+        groups.jobs.order_loaded(queue_keys)
 
     def addition(self) -> Addition | None:
         """Return the saved topic's last addition of partitions, by which retries are found."""

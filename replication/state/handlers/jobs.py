@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from ....common.partitions import topic_of
 from ... import levels
 from ...errors import Refused, unknown_stream
+from ...model.partitions import partitions_of
 from ...model.types import DoneJobs, LeasedJobs, TakenJobs
-from ..commands import OfferJobs, WorkJobs
+from ..commands import JobRun, OfferJobs, OfferTopicJobs, WorkJobs
 from ..jobs.queue import JobQueue, time_after
 from ..replicated_state import ReplicatedState
 from ..stream import Stream
@@ -13,21 +15,49 @@ from ..stream import Stream
 
 def offer_jobs(state: ReplicatedState, command: OfferJobs, index: int, term: int) -> int | Refused:
     """Enqueue the offered records, and return how far the group has read the stream."""
-    stream = state.streams.get(command.stream)
-    if stream is None:
-        return unknown_stream(command.stream)
-    state.groups.advance_clock(state.log_time)
-    queue = stream.id_mismatch_refusal(command.stream_id) or state.groups.queue(
-        command.group, stream
-    )
+    queue = _queue_for_offer(state, command.group, command)
     if isinstance(queue, Refused):
         return queue
+    stream = state.streams[command.stream]
     is_void = command.if_next_offset not in (None, stream.next_offset)
     if not is_void or state.feature_level < levels.JOBS_WITH_APPEND:
         room = state.groups.jobs.free_capacity(queue, state.feature_level)
         queue.offer(command, room, state.groups.time_ms)
     _on_jobs_changed(state, command.group, stream, queue, command.timestamp)
     return queue.read_to
+
+
+def offer_topic_jobs(state: ReplicatedState, command: OfferTopicJobs, index: int, term: int) -> int:
+    """Enqueue the runs in their order, and return how many were enqueued whole."""
+    group, count = command.group, 0
+    queues: dict[str, JobQueue] = {}
+    for run in command.runs:
+        queue = queues.get(run.stream) or _queue_for_offer(state, group, run)
+        if isinstance(queue, Refused):
+            break
+        queues[run.stream] = queue
+        room = state.groups.jobs.free_capacity(queue, state.feature_level)
+        queue.offer(run, room, state.groups.time_ms)
+        if queue.read_to < run.end:
+            break
+        count += 1
+    for name, changed in queues.items():
+        _on_jobs_changed(state, group, state.streams[name], changed, command.timestamp)
+    return count
+
+
+def _queue_for_offer(
+    state: ReplicatedState, group: str, offer: OfferJobs | JobRun
+) -> JobQueue | Refused:
+    """Return the queue that is to get the records; in a topic, it gives them turns."""
+    stream = state.streams.get(offer.stream)
+    if stream is None:
+        return unknown_stream(offer.stream)
+    state.groups.advance_clock(state.log_time)
+    queue = stream.id_mismatch_refusal(offer.stream_id) or state.groups.queue(group, stream)
+    if isinstance(queue, JobQueue) and queue.turns is None and state.orders_jobs(stream):
+        state.groups.jobs.begin_order(group, partitions_of(state.streams, topic_of(stream.name)))
+    return queue
 
 
 def work_jobs(
@@ -82,12 +112,5 @@ def _on_jobs_changed(
     state: ReplicatedState, group: str, stream: Stream, queue: JobQueue, timestamp: int
 ) -> None:
     """Update the group's committed offset from its job queue, and wake waiting workers."""
-    queue.free_due_jobs(state.groups.time_ms)
     state.groups.commit_finished_jobs(group, stream.name, queue, timestamp)
-    if queue.has_changes():
-        state.changed.add(jobs_wake_key(group, stream.name))
-
-
-def jobs_wake_key(group: str, stream: str) -> str:
-    """Return the name in `changed` that wakes a group's workers; never a valid stream name."""
-    return f"{group}/{stream}"
+    state.wake_workers(group, stream.name)

@@ -6,9 +6,9 @@ from ... import levels
 from ...errors import BeyondHighWatermark, Refused, StreamImmutable, unknown_stream
 from .. import settings as policy
 from ..commands import CompactStream, EndSegment, TrimStream
+from ..jobs import jobs_wake_key
 from ..replicated_state import ReplicatedState
 from ..tombstones import index_cleanings, record_lost_tombstone, record_removal
-from .jobs import jobs_wake_key
 from .streams import mark_used
 
 

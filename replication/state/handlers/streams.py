@@ -183,6 +183,8 @@ def alter_stream(
             remembers=state.feature_level >= levels.FIRST_SETTINGS,
         )
         mark_used(state, state.streams[name])
+    if policy.has_free_keys(stream.config):
+        state.groups.jobs.end_order(command.name)
     if state.feature_level >= levels.LARGE_RECORDS:
         update_append_limit(state, stream.config)
     return describe(stream)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from heapq import heappop, heappush
 from itertools import islice, takewhile
 from typing import NamedTuple
+from weakref import proxy
 
 import msgspec
 
@@ -15,12 +16,11 @@ from cute_logger.storage.numbers import NUMBER_MAX, Number
 from ...model.open_jobs import JobCounts, JobInfo
 from ...model.polls import member_of
 from ...model.types import LeasedJobs, ReturnedJobs
-from ..commands import OfferJobs, Timestamp, WorkJobs
+from ..commands import JobRun, OfferJobs, Timestamp, WorkJobs
+from .turns import LIST_MAX, NO_TURN, Turns
 
 STALE_MAX = 1_000
 """Number of stale offsets that the heaps may hold, in addition to one per open job."""
-LIST_MAX = 100
-"""Length at which a key's list of jobs becomes a deque, which takes 600 bytes but pops in O(1)."""
 COUNTED_AT_ONCE = 20_000
 """Largest number of free and blocked jobs that is recounted on every query (about 20 ms)."""
 COUNTED_PER_MS = 20
@@ -52,6 +52,8 @@ class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Always True below feature level 6, where `doubt` is always NO_DOUBT.
     """
     doubt: Number = NO_DOUBT
+    turn: Number = NO_TURN
+    """Its place among its key's open jobs in all partitions of a topic (`turns.py`)."""
 
 
 class JobTotal(msgspec.Struct, gc=False):
@@ -73,7 +75,7 @@ class JobQueue:
     """A group's unfinished jobs in one stream, and their assignment to workers.
 
     Only `read_to` and `open` are replicated; the heaps and per-key queues are derived from them. Of
-    the jobs with the same key, only the oldest can be handed out.
+    the jobs with the same key, only the oldest can be handed out, and only in its turn.
     """
 
     def __init__(self, start: int, total: JobTotal | None = None) -> None:
@@ -95,6 +97,10 @@ class JobQueue:
         """Open offsets by key digest; all but the first of a key are blocked."""
         self._long_lines: set[int] = set()
         """Key digests that have blocked jobs."""
+        self.turns: Turns[JobQueue] | None = None
+        """The order that this queue shares with its topic's others; a weak reference."""
+        self._held: set[int] = set()
+        """Key digests whose oldest job here is blocked by a job of another partition."""
         self._leased_count = 0
         """Number of open jobs that a worker holds, or held when it timed out."""
         self._leased: dict[str, set[int]] = {}
@@ -148,7 +154,7 @@ class JobQueue:
 
     # ---- changes
 
-    def offer(self, offer: OfferJobs, room: int, now: int) -> None:
+    def offer(self, offer: OfferJobs | JobRun, room: int, now: int) -> None:
         """Enqueue up to `room` of the offered records, skipping those enqueued before."""
         if offer.start > self.read_to:
             return  # an earlier offer was lost: this one would leave a gap
@@ -160,7 +166,10 @@ class JobQueue:
             room -= 1
             self.read_to = offset + 1
             free_at = time_after(now, delay_ms) if delay_ms else now
-            is_first = self._add(offset, OpenJob(key, free_at))
+            if key and self.turns is not None:
+                is_first = self._add_in_turn(self.turns, offset, key, free_at)
+            else:
+                is_first = self._add(offset, OpenJob(key, free_at))
             if is_first and delay_ms:
                 self._defer(free_at, [offset])
             elif is_first:
@@ -182,6 +191,16 @@ class JobQueue:
         elif len(line) == LIST_MAX and isinstance(line, list):
             self._lines[job.key] = deque(line)
         return len(line) == 1
+
+    def _add_in_turn(self, turns: Turns[JobQueue], offset: int, key: int, free_at: int) -> bool:
+        """Like `_add`, for a new job that also waits for its key's jobs in other partitions."""
+        turn = turns.next_turn(key)
+        turns.add(key, self)
+        if not self._add(offset, OpenJob(key, free_at, turn=turn)):
+            return False
+        if turns.first(key) is not self:
+            self._held.add(key)
+        return key not in self._held
 
     def _add_leased(self, holder: str, offsets: list[int]) -> None:
         self._leased.setdefault(holder, set()).update(offsets)
@@ -226,6 +245,7 @@ class JobQueue:
                     command.timestamp,
                     not command.is_ahead,
                     doubt,
+                    job.turn,
                 )
         if taken:
             self._add_leased(command.member, [*taken])
@@ -280,7 +300,9 @@ class JobQueue:
                 attempts, doubt = job.attempts, NO_DOUBT
                 if not returned.is_tried:
                     attempts, doubt = attempts - 1, job.doubt
-                self.open[offset] = OpenJob(job.key, free_at, attempts, 0, job.member, doubt=doubt)
+                self.open[offset] = OpenJob(
+                    job.key, free_at, attempts, 0, job.member, doubt=doubt, turn=job.turn
+                )
                 self._remove_leased(job.member, offset)
                 own.append(offset)
         self._defer(free_at, own)
@@ -306,10 +328,16 @@ class JobQueue:
         line.remove(offset)
         if len(line) < 2:
             self._long_lines.discard(job.key)
+        if not line:
+            del self._lines[job.key]
+        if self.turns is not None:
+            self._held.discard(job.key)
+            self.turns.remove(job.key, self)
+            if line and self._is_out_of_turn(job.key):
+                self._held.add(job.key)
+                return
         if line:
             self._defer(self.open[line[0]].free_at, [line[0]])
-        else:
-            del self._lines[job.key]
 
     def refresh(self, now: int, log_start_offset: int) -> None:
         """Drop trimmed jobs and make due ones available; called before any other change."""
@@ -363,6 +391,54 @@ class JobQueue:
             if self._add(offset, job):
                 self._defer(job.free_at, [offset])
 
+    # ---- the order across partitions
+
+    def join(self, turns: Turns[JobQueue]) -> None:
+        """Follow `turns`, which has this queue's jobs already."""
+        self.turns = proxy(turns)  # it refers to this queue, and a cycle would be freed late
+        self._held = set(filter(self._is_out_of_turn, self._lines))
+        if self._held:
+            self._rebuild_heap()
+
+    def drop_turns(self) -> None:
+        """Leave the order across partitions, and release all held jobs."""
+        self.turns = None
+        for offset, job in self.open.items():
+            if job.turn:
+                self.open[offset] = msgspec.structs.replace(job, turn=NO_TURN)
+        for key in [*self._held]:
+            self.release(key)
+
+    def keyed_jobs(self) -> list[tuple[int, int]]:
+        """Return the key and the turn of each open job that has a key."""
+        return [(job.key, job.turn) for job in self.open.values() if job.key]
+
+    def last_turn(self, key: int) -> int:
+        """Return the turn of the newest open job of `key`; NO_TURN if it has none."""
+        line = self._lines.get(key)
+        return self.open[line[-1]].turn if line else NO_TURN
+
+    def release(self, key: int) -> bool:
+        """Stop holding the oldest job of `key`; return whether it was held."""
+        if key not in self._held:
+            return False
+        self._held.remove(key)
+        offset = self._lines[key][0]
+        self._defer(self.open[offset].free_at, [offset])
+        return True
+
+    def _is_out_of_turn(self, key: int) -> bool:
+        """Return whether the oldest job of `key` must wait for one in another partition."""
+        if self.turns is None or self.turns.first(key) is self:
+            return False
+        return self.open[self._lines[key][0]].turn != NO_TURN
+
+    def _is_key_scheduled(self, key: int, now: int) -> bool:
+        """Return whether the job that the others of `key` wait for is delayed."""
+        queue = self.turns.first(key) if self.turns is not None and key in self._held else self
+        first = queue.open[queue._lines[key][0]]
+        return not first.lease and first.free_at > now
+
     # ---- queries
 
     def unfinished(self, start: int, end: int) -> tuple[int, int, int] | None:
@@ -388,6 +464,8 @@ class JobQueue:
         for offset, job in self.open.items():
             if offset < log_start_offset or job.key in scheduled_keys:
                 continue
+            if job.key in self._held and self._is_key_scheduled(job.key, now):
+                continue
             if job.attempts or job.free_at <= now:
                 return offset
             if job.key in self._long_lines:
@@ -401,7 +479,9 @@ class JobQueue:
                 yield member_of(holder)
 
     def _blocked_offsets(self) -> set[int]:
-        return {offset for key in self._long_lines for offset in islice(self._lines[key], 1, None)}
+        lines = self._lines
+        later = {offset for key in self._long_lines for offset in islice(lines[key], 1, None)}
+        return later.union(lines[key][0] for key in self._held)
 
     def lag(self, next_offset: int, now: int) -> int:
         """Return the number of records that are due but not assigned to a worker.
@@ -420,11 +500,9 @@ class JobQueue:
             return self._counted
         counts = self._count_states(now)
         waiting = counts.free
-        for key in self._long_lines:
-            line = iter(self._lines[key])
-            first = self.open[next(line)]
-            if first.lease or first.free_at <= now:
-                for offset in line:
+        for key in self._long_lines | self._held:
+            if not self._is_key_scheduled(key, now):
+                for offset in islice(self._lines[key], key not in self._held, None):
                     waiting += self.open[offset].free_at <= now
         work = counts.free + counts.blocked
         until = now + work // COUNTED_PER_MS if work > COUNTED_AT_ONCE else 0
@@ -435,7 +513,7 @@ class JobQueue:
         """Count the jobs by state, in time proportional to the free and blocked jobs only."""
         free = self._available_jobs(now)
         taken = self._leased_count and self._leased_count - len([1 for job in free if job.lease])
-        blocked = sum(len(self._lines[key]) - 1 for key in self._long_lines)
+        blocked = len(self._held) + sum(len(self._lines[key]) - 1 for key in self._long_lines)
         delayed = len(self.open) - len(free) - taken - blocked
         return JobCounts(len(free), taken, delayed, blocked)
 
