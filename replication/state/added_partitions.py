@@ -87,10 +87,10 @@ def whole_topic_groups(
         for group in groups.position_table.groups_in(partitions[0].name)
         if all(reads(group, stream) for stream in partitions)
     }
-    return sorted(found.union(_kafka_groups(partitions, groups, kafka)))
+    return sorted(found.union(kafka_groups(partitions, groups, kafka)))
 
 
-def _kafka_groups(
+def kafka_groups(
     partitions: Sequence[Stream], groups: GroupTable, kafka: GroupMetadataTable
 ) -> Iterator[str]:
     """Yield the Kafka groups that subscribe to the topic, or have stopped with an offset in it.

@@ -211,10 +211,14 @@ class GroupTable:
         It has the time of the group's last commit in the `old` ones, so an idle group stays idle.
         """
         for group in groups:
-            times = ((self.find(group, name) or _NOWHERE).committed_at for name in old)
-            position = Position(0, max(filter(None, times), default=timestamp))
+            position = Position(0, self.last_commit_at(group, old) or timestamp)
             for name in new:
                 self.position_table.put(group, name, position)
+
+    def last_commit_at(self, group: str, streams: Sequence[str]) -> int | None:
+        """Return the time of the group's last commit in any of the streams, if it has one."""
+        times = ((self.find(group, name) or _NOWHERE).committed_at for name in streams)
+        return max(filter(None, times), default=None)
 
     # ---- leases
 

@@ -8,7 +8,7 @@ from cute_logger.client import TxAppend
 
 from ..compare import View, reader
 from ..model import Content, Partition, expect, require, rows_of
-from ..run import Run, operation
+from ..run import SUBSCRIBERS, Run, operation
 
 
 async def ending_in_a_marker(run: Run) -> Partition:
@@ -104,4 +104,9 @@ async def committed_offsets(view: View) -> None:
         for partition in view.kept
         for group, offset in partition.offsets.items()
     }
+    for partition in view.kept:
+        # The model does not know whether a Kafka group subscribed when keys began to be routed.
+        start = SUBSCRIBERS, view.run.model.name_of(partition)
+        if found.get(start) == 0 and len(view.run.model.topic(partition.topic)) > 1:
+            expected.setdefault(start, 0)
     expect("committed offsets", sorted(found.items()), sorted(expected.items()))
