@@ -3,6 +3,7 @@
     CuteError
     ├── Refused                    certainly not written, now or later
     │   ├── InvalidRequest         400: names the field, the expected and the actual value
+    │   │   ├── MisplacedKey       a compacted topic's key belongs to `key_partition`
     │   │   └── PartitionRequired  the call cannot cover a whole topic: `partitions`
     │   ├── Unauthenticated        401
     │   ├── Forbidden              403
@@ -138,6 +139,17 @@ class PartitionRequired(InvalidRequest):
         """Names of the topic's partitions, in order."""
         names = self.facts.get("partitions")
         return [*names] if isinstance(names, list) else []
+
+
+class MisplacedKey(InvalidRequest):
+    """A compacted topic refuses a key outside its partition: append by the topic's name."""
+
+    code = "misplaced_key"
+
+    @property
+    def key_partition(self) -> str:
+        """Name of the partition to which the key belongs."""
+        return str(self.facts.get("key_partition", ""))
 
 
 class Unauthenticated(Refused):
@@ -378,6 +390,7 @@ REFUSALS: Mapping[str, type[Refused]] = {
     for refusal in (
         InvalidRequest,
         PartitionRequired,
+        MisplacedKey,
         Unauthenticated,
         Forbidden,
         UnknownStream,

@@ -13,9 +13,10 @@ from typing import Final, TypeAlias
 from ..common.partitioners import PARTITIONERS
 from ..common.units import GiB, KiB, MiB
 from ..replication.model.types import StreamConfig
+from ..replication.state.key_marks import KEY_MARKS
 from ..replication.state.settings import (
-    CHECKED_KEYS,
     DELETE_IDLE,
+    FREE_KEYS,
     LATER_SETTINGS,
     PARTITIONER,
     UNSET_PARTITIONER,
@@ -84,7 +85,8 @@ def with_defaults(kept: StreamConfig) -> dict[str, int | str | bool]:
     System streams lack settings, and so do streams that are older than a setting.
     """
     config = {**{name: setting.default for name, setting in STREAM_SETTINGS.items()}, **kept}
-    config.pop(CHECKED_KEYS, None)
+    for mark in KEY_MARKS:
+        config.pop(mark, None)
     return config
 
 
@@ -243,10 +245,11 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
     ),
     PARTITIONER: StreamSetting(
         UNSET_PARTITIONER,
-        Choice((UNSET_PARTITIONER, *PARTITIONERS)),
+        Choice((UNSET_PARTITIONER, *PARTITIONERS, FREE_KEYS)),
         "The hash that sends a key to its partition: `murmur2` as in Kafka's Java client, `crc32`"
-        " as in librdkafka, or `fnv1a` as in Sarama. A topic's first routed append sets it. A"
-        " stream's description lists it only if it is set.",
+        " as in librdkafka, or `fnv1a` as in Sarama. A topic's first routed append sets it. With"
+        " `none`, programs place the keys: a keyed append must name its partition, and no key is"
+        " refused. A stream's description lists it only if it is set.",
     ),
     "dedupe.window.ms": StreamSetting(
         _DAY_MS,

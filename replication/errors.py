@@ -25,6 +25,7 @@
     │   ├── StreamExists         │
     │   ├── InvalidRequest       │
     │   ├── PartitionRequired    │
+    │   ├── MisplacedKey         │
     │   ├── StreamImmutable      │
     │   ├── ConditionFailed      │
     │   ├── LeaseLost            │
@@ -243,6 +244,12 @@ class PartitionRequired(Refused):
     """The call cannot cover the topic `stream`, and needs the name of one of its `partitions`."""
 
     code = "partition_required"
+
+
+class MisplacedKey(Refused):
+    """A compacted topic refuses a key in the partition `stream`: it belongs to `key_partition`."""
+
+    code = "misplaced_key"
 
 
 class StreamImmutable(Refused):

@@ -40,6 +40,7 @@ from .api.group_metadata import GroupMetadataStore
 from .api.groups import Groups
 from .api.indexes import Indexes
 from .api.jobs import Jobs
+from .api.key_checks import KeyChecks
 from .api.letter_counts import LetterCounts
 from .api.lost_transactions import LostTransactions
 from .api.members import TRANSFER_TIMEOUT_S, Members
@@ -125,7 +126,8 @@ class Replica:
         self._alarms = Alarms()
         self.reads = Reads()
         self.writes = Writes(config.limits, self.reads)
-        self.topics = Topics(self.writes, self.reads)
+        self._key_checks = KeyChecks(self.writes, self.reads)
+        self.topics = Topics(self.writes, self.reads, self._key_checks)
         self.producers = Producers(self.writes)
         self.groups = Groups(self.writes, self.reads)
         self.open_transactions = OpenTransactions(self.writes, self.groups)
@@ -173,6 +175,7 @@ class Replica:
             if not self._engine.stopped:
                 compactor = self._engine.background.compactor
                 self.status.space_shortage = compactor.describe_space_shortage()
+                self.status.split_topics = self._key_checks.split_topics()
                 self._alarms.check(self.logged_status(), self._engine.clocks.wall_ms())
                 removed = self._engine.machine.groups.jobs.removed
                 removed.flush(clock.now(), is_leader=self.status.is_leader)
@@ -180,6 +183,7 @@ class Replica:
                     has_other_leader=self.status.leader_id not in (None, self.id)
                 )
                 self.letter_counts.refresh()
+                self._key_checks.poll()
                 self._report_state_size()
                 self.on_check()
             if self._is_real:
@@ -217,6 +221,7 @@ class Replica:
         for part in (
             self.reads,
             self.writes,
+            self._key_checks,
             self.topics,
             self.producers,
             self.groups,
@@ -312,6 +317,7 @@ class Replica:
     async def _close(self) -> None:
         """Wait for the running jobs and release the data folder."""
         self.letter_counts.cancel()
+        self._key_checks.cancel()
         self.applications.cancel()
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(None, self._runtime.close)

@@ -29,7 +29,7 @@ CODES: Final = (
     *("archive_behind", "archive_gap", "limit", "jobs_removed", "old_copy", "damage"),
     *("apply_paused", "transaction_waits", "disk_soon", "few_inodes", "clock_off", "behind"),
     *("memory_high", "hung_disk", "slow_disk", "slow_network", "files_used", "few_files"),
-    *("versions_differ", "settings_differ", "drained", "work_stalled"),
+    *("versions_differ", "settings_differ", "drained", "work_stalled", "split_topic"),
     catch_up.CODE,
     "names_no_leader",
     *(held_level.NOT_HELD, held_level.HELD),

@@ -118,6 +118,7 @@ def _visible_to(caller: Caller, status: ClusterInfo) -> ClusterInfo:
         polls=polls and replace(polls, streams=readable(polls.streams)),
         connections=connections and replace(connections, streams=readable(connections.streams)),
         dead_letters=readable(status.dead_letters),
+        split_topics=readable(status.split_topics),
         log_problems=readable(status.log_problems),
         expiring_tokens=own(status.expiring_tokens),
         replaced_tokens=own(status.replaced_tokens),

@@ -44,6 +44,14 @@ TABLE: Final[Mapping[str, Row]] = {
         " or use the call that `detail` names.",
         ("stream", "partitions"),
     ),
+    "misplaced_key": Row(
+        400,
+        "The key belongs to another partition",
+        "The topic is compacted and routes keys by `partitioner`, and a key for `stream` belongs to"
+        " `key_partition`. Append by the topic's name, or use that hash. If programs place keys on"
+        " purpose, set `partitioner` to `none`.",
+        ("stream", "key_partition", "partitioner"),
+    ),
     "unauthenticated": Row(
         401,
         "Authentication required",

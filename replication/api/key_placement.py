@@ -1,12 +1,12 @@
 """Checks of the partitions in which a topic's keys are stored, against the partitioners' hashes.
 
-Both read a step at a time, and keep no key: memory does not depend on the topic's size.
+All read a step at a time, and keep few keys: memory does not depend on the topic's size.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
@@ -18,7 +18,7 @@ from ...common.partitioners import (
     HASHES,
     PARTITIONERS,
     Partitioner,
-    partition_of,
+    hash_keys,
 )
 from ...storage.batches.batch import Batch
 from ..errors import OffsetTrimmed, unknown_stream
@@ -40,6 +40,10 @@ TELLING_KEYS: Final = 20
 _STRONG_ODDS: Final = 1000
 """Odds against chance that the first partition needs, and any hash beside the topic's setting."""
 _WEIGHED_KEYS: Final = 200
+STRAY_BYTES_MAX: Final = 8 << 20
+"""Memory for the misplaced tombstones that are compared with their keys' partitions at a time."""
+_STRAY_BYTES: Final = 200
+"""Memory of one such tombstone, beside its key."""
 _READ_BYTES: Final = 256 << 10
 _HASH_WEIGHT: Final = 8
 """Factor on a batch's weight for hashing its keys, which is done in Python."""
@@ -184,7 +188,7 @@ def _sample_keys(batch: Batch, start: int, partition: int) -> list[_SampledKey]:
     ]
 
 
-class MisplacedKey(NamedTuple):
+class MisplacedRecord(NamedTuple):
     """A record whose key belongs to another partition."""
 
     partition: int
@@ -205,29 +209,96 @@ class KeyScan:
 
     async def find_misplaced(
         self, reads: Reads, partitions: Sequence[Stream]
-    ) -> MisplacedKey | None:
+    ) -> MisplacedRecord | None:
         """Return the first retained record that is misplaced, if there is one."""
         ends = [stream.next_offset for stream in partitions]
-        place = partial(partition_of, count=len(partitions), partitioner=self.partitioner)
         async with self._lock:
             for number, stream in enumerate(partitions):
                 offsets = range(self.checked_to[number], ends[number])
                 async for batch, start in _batches(reads, stream, offsets):
-                    find = partial(_first_misplaced, batch, start, place, number)
+                    find = partial(self._first_misplaced, batch, start, number)
                     found = await reads.decoder.run(_HASH_WEIGHT * batch_weight(batch), find)
                     if found is not None:
-                        return MisplacedKey(number, found)
+                        return MisplacedRecord(number, found)
                     self.checked_to[number] = batch.next_offset
         return None
 
+    async def find_split(
+        self, reads: Reads, partitions: Sequence[Stream]
+    ) -> MisplacedRecord | None:
+        """Return a misplaced value, or a misplaced tombstone that hides a value, if there is one.
 
-def _first_misplaced(
-    batch: Batch, start: int, place: Callable[[bytes], int], partition: int
-) -> int | None:
-    for offset, (key, _, _, _) in zip(*batch.rows(), strict=True):
-        if offset >= start and key is not None and place(key) != partition:
-            return offset
+        This reads from where `find_misplaced` has stopped, and remembers no progress.
+        """
+        strays: dict[bytes, _Stray] = {}
+        size = 0
+        for number, stream in enumerate(partitions):
+            offsets = range(self.checked_to[number], stream.next_offset)
+            async for batch, start in _batches(reads, stream, offsets):
+                find = partial(self._misplaced_rows, batch, start, number)
+                weight = _HASH_WEIGHT * batch_weight(batch)
+                for offset, key, own, has_value in await reads.decoder.run(weight, find):
+                    if has_value:
+                        return MisplacedRecord(number, offset)
+                    stray = _Stray(batch.index, own, MisplacedRecord(number, offset))
+                    strays[key] = max(stray, strays.get(key, stray))
+                    size += len(key) + _STRAY_BYTES
+                if size > STRAY_BYTES_MAX:
+                    if hiding := await _find_hiding(reads, partitions, strays):
+                        return hiding
+                    strays, size = {}, 0
+        return await _find_hiding(reads, partitions, strays)
+
+    def _first_misplaced(self, batch: Batch, start: int, partition: int) -> int | None:
+        return next((row[0] for row in self._misplaced_rows(batch, start, partition)), None)
+
+    def _misplaced_rows(
+        self, batch: Batch, start: int, partition: int
+    ) -> list[tuple[int, bytes, int, bool]]:
+        """Return each misplaced record's offset, key and partition, and whether it has a value."""
+        offsets, rows = batch.rows()
+        hashes, count = hash_keys([row[0] for row in rows], self.partitioner), len(self.checked_to)
+        return [
+            (offset, key, key_hash % count, value is not None)
+            for offset, (key, value, _, _), key_hash in zip(offsets, rows, hashes, strict=True)
+            if key_hash % count != partition and key is not None and offset >= start
+        ]
+
+
+class _Stray(NamedTuple):
+    """A key's last tombstone outside its partition."""
+
+    entry: int
+    """Raft index of its batch."""
+    key_partition: int
+    record: MisplacedRecord
+
+
+async def _find_hiding(
+    reads: Reads, partitions: Sequence[Stream], strays: Mapping[bytes, _Stray]
+) -> MisplacedRecord | None:
+    """Return a tombstone whose key's last record in its own partition is an earlier value."""
+    for number in sorted({stray.key_partition for stray in strays.values()}):
+        stream, is_hidden = partitions[number], dict[bytes, bool]()
+        async for batch, start in _batches(reads, stream, range(stream.next_offset)):
+            find = partial(_hidden_keys, batch, start, strays)
+            is_hidden |= await reads.decoder.run(_HASH_WEIGHT * batch_weight(batch), find)
+        for key in filter(is_hidden.__getitem__, is_hidden):
+            if strays[key].key_partition == number:
+                return strays[key].record
     return None
+
+
+def _hidden_keys(batch: Batch, start: int, strays: Mapping[bytes, _Stray]) -> dict[bytes, bool]:
+    """Return for the batch's keys in `strays` whether their last record is an earlier value.
+
+    Within one Raft entry, the tombstone counts as the later record.
+    """
+    return {
+        key: value is not None and batch.index <= strays[key].entry
+        for offset, (key, value, _, _) in zip(*batch.rows(), strict=True)
+        if key is not None and key in strays and offset >= start
+    }
 
 
 async def _batches(

@@ -12,15 +12,15 @@ from msgspec.structs import replace
 from ...common.partitioners import Partitioner
 from ...common.trims import TrimmedPartition, Trims
 from ..model.patterns import compile_patterns
-from ..state.settings import partitioner_of
+from ..state.settings import has_free_keys, partitioner_of
 from ..state.stream import Stream
 from ..streams.global_order.order import RecordsRemoved
 from ..streams.global_order.positions import GlobalPosition
 from .key_placement import evident_partitioners
 from .reads import Reads
 
-_TrimsVersion: TypeAlias = tuple[list[int], Partitioner | None]
-"""The log start offsets and the setting `partitioner`, on which a stream's `Trims` depend."""
+_TrimsVersion: TypeAlias = tuple[list[int], Partitioner | None, bool]
+"""What a stream's `Trims` depend on: the log start offsets, its hash, and `has_free_keys`."""
 
 
 class TopicTrims:
@@ -39,7 +39,7 @@ class TopicTrims:
             starts = [each.log_start_offset for each in partitions]
             if not any(starts):
                 return Trims(first.identity, index, [TrimmedPartition(0, 0)] * len(starts), [])
-            version = starts, partitioner_of(first.config)
+            version = starts, partitioner_of(first.config), has_free_keys(first.config)
             if (known := self._known.get(first)) is not None and known[0] == version:
                 return replace(known[1], index=index)
             with suppress(RecordsRemoved):
@@ -50,7 +50,7 @@ class TopicTrims:
             await self._reads.decoder.pace(0)
 
     async def _find(self, name: str, partitions: Sequence[Stream], version: _TrimsVersion) -> Trims:
-        order, (starts, partitioner) = self._reads.order, version
+        order, (starts, partitioner, are_keys_free) = self._reads.order, version
         gaps = await order.gaps(compile_patterns(name), 0, order.applied_index)
         through = {gap.id: gap.through for gap in gaps}
         trimmed = [
@@ -59,7 +59,7 @@ class TopicTrims:
             for each, start in zip(partitions, starts, strict=True)
         ]
         hashes = []
-        if len(partitions) > 1:
+        if len(partitions) > 1 and not are_keys_free:
             hashes = await evident_partitioners(self._reads, partitions, partitioner)
         return Trims(partitions[0].identity, order.applied_index, trimmed, hashes)
 

@@ -15,6 +15,7 @@ from ...storage.batches.batch import BODY_BYTES_MAX
 from ..levels import SMALL_COMPACTIONS
 from ..model.partitions import COPY_RECIPE
 from ..model.types import StreamConfig
+from .key_marks import FITTING_KEYS, KEY_STAGE, KeyStage, key_stage, routed_by
 
 IMMUTABLE: Final = "immutable"
 POLICY: Final = "cleanup.policy"
@@ -23,11 +24,6 @@ PARTITIONER: Final = "partitioner"
 UNSET_PARTITIONER: Final = "unset"
 FREE_KEYS: Final = "none"
 """The `partitioner` of a topic whose programs use one key in several partitions on purpose."""
-CHECKED_KEYS: Final = "partitioner.checked"
-"""Not a setting, but stored with them: the partitioner and the number of partitions for which a
-leader has found all keys of a compacted topic in place. It is dropped when compaction is turned
-off, and clients never see it.
-"""
 RETENTION: Final = ("retention.ms", "retention.bytes", "retention.records")
 KEPT: Final = (
     IMMUTABLE,
@@ -78,13 +74,31 @@ def has_free_keys(config: StreamConfig) -> bool:
     return config.get(PARTITIONER) == FREE_KEYS
 
 
-def checked_keys(partitioner: Partitioner | None, partitions: int) -> dict[str, str]:
-    """Return the entry that records a successful check of a compacted topic's keys."""
-    return {CHECKED_KEYS: f"{partitioner}/{partitions}"}
+def has_routed(config: StreamConfig) -> bool:
+    """Return whether a topic has routed a key, so that not only Kafka's clients write to it."""
+    return routed_by(config) is not None
 
 
 def has_checked_keys(config: StreamConfig, partitions: int) -> bool:
-    return checked_keys(partitioner_of(config), partitions).items() <= config.items()
+    """Return whether every record of a topic is in its key's partition, and will be."""
+    return key_stage(config, partitions) is KeyStage.CHECKED
+
+
+def keeps_tombstones(config: StreamConfig, partitions: int) -> bool:
+    """Return whether a deleted value could return if one of a topic's tombstones expired."""
+    is_safe = key_stage(config, partitions) in (KeyStage.SETTLED, KeyStage.CHECKED)
+    return partitions > 1 and has_routed(config) and not has_free_keys(config) and not is_safe
+
+
+def altered(config: StreamConfig, changes: StreamConfig) -> dict[str, int | str | bool]:
+    """Return `config` with `changes`, and without the marks that these make void."""
+    result = {**config, **changes}
+    if KEY_STAGE not in changes and result.get(PARTITIONER) != config.get(PARTITIONER):
+        result.pop(KEY_STAGE, None)
+    if not has_compact_policy(result):
+        result.pop(KEY_STAGE, None)
+        result.pop(FITTING_KEYS, None)
+    return result
 
 
 def has_compact_policy(config: StreamConfig) -> bool:

@@ -6,6 +6,8 @@ not read it. If it is removed after all, apply marks that group's position (`Pos
 the group gets no lease until it accepts the loss, or is moved to the start or past the gap.
 
 A reader with a cursor holds back nothing. It learns of the loss from `Stream.lost_tombstone`.
+
+A topic that has routed a key keeps all its tombstones until its keys are checked (`key_marks.py`).
 """
 
 from __future__ import annotations
@@ -18,11 +20,17 @@ from ...common.partitions import is_global_order, order_patterns
 from ..model.patterns import compile_patterns
 from .groups import GroupTable, first_unread
 from .positions import MissedTombstones, Position, Row
+from .settings import keeps_tombstones
 from .stream import TOMBSTONE_WAIT_MS, LostTombstone, Stream
 
 
-def removable_below(stream: Stream, groups: GroupTable, now_ms: int) -> int:
-    """Return the offset below which a pass may remove tombstones, at log time `now_ms`."""
+def removable_below(stream: Stream, groups: GroupTable, now_ms: int, partitions: int) -> int:
+    """Return the offset below which a pass may remove tombstones, at log time `now_ms`.
+
+    `partitions` is the number of partitions of the stream's topic.
+    """
+    if keeps_tombstones(stream.config, partitions):
+        return 0
     expired = stream.tombstones_below(now_ms)
     overdue = stream.tombstones_below(now_ms - TOMBSTONE_WAIT_MS)
     if overdue == expired:

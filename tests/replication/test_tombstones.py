@@ -51,7 +51,7 @@ class Table(GroupFeed):
         self.commit(offset, self.acquire("m", stream=stream).lease, stream=stream)
 
     def removable_after(self, ms: int) -> int:
-        return removable_below(self.stream, self.machine.groups, self.now + ms)
+        return removable_below(self.stream, self.machine.groups, self.now + ms, 1)
 
 
 @pytest.mark.parametrize(

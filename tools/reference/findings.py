@@ -216,6 +216,9 @@ KINDS: Final = {
         "attention", "settings", "A setting that should be equal differs between nodes."
     ),
     "drained": Kind("attention", "upgrade", "A node is drained, and avoids leading."),
+    "split_topic": Kind(
+        "attention", "split-topic", "A compacted topic has keys outside their partitions."
+    ),
     "work_stalled": Kind(
         "attention", "stalled-work", "Compaction or indexing keeps failing, or is long overdue."
     ),

@@ -25,6 +25,7 @@ generators.
 
 _APPEND: Final = (
     "partition_required",
+    "misplaced_key",
     "idempotency_conflict",
     "out_of_order_sequence",
     "producer_fenced",

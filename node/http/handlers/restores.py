@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from cute_logger.common.partitioners import PARTITIONERS
 from cute_logger.common.partitions import is_bare
 from cute_logger.replication.model.restores import (
     NO_TOKENS,
@@ -20,6 +21,7 @@ from cute_logger.replication.model.restores import (
     StreamOutline,
 )
 from cute_logger.replication.state.index_definitions import BLOOM, BTREE
+from cute_logger.replication.state.key_marks import ROUTED_KEYS
 from cute_logger.replication.state.settings import without_later_defaults
 from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.batches.record import packed_length
@@ -132,8 +134,11 @@ def _checked_stream(body: RunBody) -> str:
 def _stored_config(
     field: str, given: Mapping[str, int | str | bool]
 ) -> dict[str, int | str | bool]:
+    settings = dict(given)
+    has_routed = given.get(ROUTED_KEYS) in PARTITIONERS
+    marks = {ROUTED_KEYS: settings.pop(ROUTED_KEYS)} if has_routed else {}
     try:
-        return without_later_defaults(complete_stream_config(given))
+        return without_later_defaults(complete_stream_config(settings)) | marks
     except StreamConfigError as error:
         raise invalid(f"outline.{field}.{error.name[:100]}", str(error)) from error
 

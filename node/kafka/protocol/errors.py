@@ -8,7 +8,12 @@ from typing import Final
 
 from cute_logger.common.rate_limit import rate_limited
 from cute_logger.replication.errors import ReplicationError, StaleMember, StreamReplaced
-from cute_logger.storage.batches.kafka import CORRUPT_MESSAGE, MESSAGE_TOO_LARGE, BadKafkaBatch
+from cute_logger.storage.batches.kafka import (
+    CORRUPT_MESSAGE,
+    INVALID_RECORD,
+    MESSAGE_TOO_LARGE,
+    BadKafkaBatch,
+)
 
 from ...requests.problems import DETAIL_CHARS_MAX, Problem, to_problem
 
@@ -79,6 +84,7 @@ _NUMBERS: Final[Mapping[str, int]] = {
     "invalid_request": INVALID_REQUEST,
     "lease_lost": UNKNOWN_MEMBER_ID,
     "limit_reached": POLICY_VIOLATION,
+    "misplaced_key": INVALID_RECORD,
     "no_leader": NOT_LEADER,
     "not_caught_up": NOT_LEADER,
     "not_implemented": INVALID_CONFIG,
