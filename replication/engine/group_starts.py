@@ -26,9 +26,12 @@ COMMITS_MAX: Final = 10_000
 
 
 def start_commits(
-    machine: StateMachine, commands: Sequence[Command], in_flight: Iterator[Command]
+    machine: StateMachine, commands: Sequence[Command], in_flight: Iterator[tuple[int, Command]]
 ) -> list[CommitOffset]:
-    """Return the commits that must be in one entry with `commands`."""
+    """Return the commits that must be in one entry with `commands`.
+
+    `in_flight` yields the numbered commands of the earlier entries that are not applied yet.
+    """
     if not machine.group_metadata.by_group:
         return []
     opened = dict(_opened_partitions(machine, commands))
@@ -36,7 +39,7 @@ def start_commits(
         return []
     committing = {
         (command.group, command.stream)
-        for command in chain(in_flight, commands)
+        for command in chain((command for _, command in in_flight), commands)
         if isinstance(command, CommitOffset)
     }
     topics = {topic_of(name): timestamp for name, timestamp in opened.items()}

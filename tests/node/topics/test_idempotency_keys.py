@@ -19,6 +19,7 @@ from .helpers import (
     KEYS,
     PARTITIONS,
     RECORDS,
+    STREAM,
     alter,
     append,
     create_topic,
@@ -37,6 +38,12 @@ def layout(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
+async def create_routing_topic(node, partitions: int = 3, **config: str) -> None:
+    """Create a topic whose first append does not wait for the partitioner to be set."""
+    await create_topic(node, partitions, **config)
+    await node.call("POST", f"{STREAM}/partitioner", status=200)
+
+
 async def conflict(node, headers: dict[str, str] = ONCE, path: str = RECORDS, **options) -> str:
     """Send an append that must conflict, and return the partition that has its key."""
     problem = await node.refused("POST", path, "idempotency_conflict", headers=headers, **options)
@@ -51,7 +58,7 @@ async def race(leader, *requests) -> list:
 
 
 async def test_concurrent_appends_with_one_key_are_stored_once(entry, leader) -> None:
-    await create_topic(entry, partitioner="murmur2")
+    await create_routing_topic(entry)
     as_lines = ONCE | {"Content-Type": "application/x-ndjson"}
     first, again, *holders = await race(
         leader,
@@ -72,7 +79,7 @@ async def test_concurrent_appends_with_one_key_are_stored_once(entry, leader) ->
 
 
 async def test_key_is_stored_once_within_a_vector(node) -> None:
-    await create_topic(node, partitioner="murmur2")
+    await create_routing_topic(node)
     body, routing = encode_records([Record(b"v")]), node.replica.topics.routing("orders")
     appends = [
         Append(name, body, 1, 1, idempotency_key="once", digest=digest, routing=routing)
@@ -88,7 +95,7 @@ async def test_key_is_stored_once_within_a_vector(node) -> None:
 
 
 async def test_key_of_a_refused_append_is_free_and_only_equal_keys_wait(node) -> None:
-    await create_topic(node, partitioner="murmur2", **{"cleanup.policy": "compact"})
+    await create_routing_topic(node, **{"cleanup.policy": "compact"})
     await append(node, "orders", keyed(KEYS[0]))
     _, waited, other = await race(
         node,
@@ -101,7 +108,7 @@ async def test_key_of_a_refused_append_is_free_and_only_equal_keys_wait(node) ->
 
 
 async def test_key_with_a_partitions_name_counts_in_that_partition(node) -> None:
-    await create_topic(node, partitioner="murmur2")
+    await create_routing_topic(node)
     copies = [append(node, name, keyed("k", value=name), headers=ONCE) for name in PARTITIONS[:2]]
     *_, holder = await race(node, *copies, conflict(node, json=keyed(KEYS[2])))
     assert holder in PARTITIONS[:2]
@@ -113,7 +120,7 @@ async def test_key_with_a_partitions_name_counts_in_that_partition(node) -> None
 
 @pytest.mark.parametrize("before", [1, 2])
 async def test_key_is_stored_once_while_partitions_are_added(entry, leader, before) -> None:
-    await create_topic(entry, before, partitioner="murmur2")
+    await create_routing_topic(entry, before)
     body = keyed(next(key for key in keys_in(2) if partition_of(key.encode(), before) == 0))
     first, _, holder, again = await race(
         leader,
@@ -127,7 +134,7 @@ async def test_key_is_stored_once_while_partitions_are_added(entry, leader, befo
 
 
 async def test_append_that_has_timed_out_keeps_its_key(node) -> None:
-    await create_topic(node, partitioner="murmur2")
+    await create_routing_topic(node)
     backlog = node.replica._engine.machine.backlog
     backlog.is_copying_state = True  # apply pauses
     options = {"json": keyed(KEYS[1]), "headers": ONCE, "params": {"timeout_ms": 100}}
@@ -142,7 +149,7 @@ async def test_append_that_has_timed_out_keeps_its_key(node) -> None:
 @pytest.mark.slow
 async def test_new_leader_knows_a_key_that_it_has_not_applied_yet(cluster) -> None:
     leader, successor, _ = cluster
-    await create_topic(leader, partitioner="murmur2")
+    await create_routing_topic(leader)
     await until(lambda: bool(successor.context.stream_config("orders")))
     backlog = successor.replica._engine.machine.backlog
     backlog.is_copying_state = True  # apply pauses
@@ -162,7 +169,7 @@ async def test_new_leader_knows_a_key_that_it_has_not_applied_yet(cluster) -> No
 
 
 async def test_clients_send_the_callers_key_with_the_topics_name(entry, leader) -> None:
-    await create_topic(entry, partitioner="murmur2")
+    await create_routing_topic(entry)
     urls = [entry.config.http_url]
 
     def produce_in_thread() -> None:
@@ -184,7 +191,7 @@ async def test_clients_send_the_callers_key_with_the_topics_name(entry, leader) 
 
 @pytest.mark.parametrize("option", ["", "--by-key"])
 async def test_cute_produce_sends_its_key_with_the_topics_name(node, shell, option) -> None:
-    await create_topic(node, partitioner="murmur2")
+    await create_routing_topic(node)
     _, done = await race(
         node,
         append(node, "orders", keyed(KEYS[0]), headers=ONCE),
@@ -198,7 +205,7 @@ async def test_cute_produce_sends_its_key_with_the_topics_name(node, shell, opti
 async def test_cute_produce_looks_for_its_key_before_it_picks_a_partition(
     node, shell, option
 ) -> None:
-    await create_topic(node, partitioner="murmur2")
+    await create_routing_topic(node)
     line = f"produce orders --value v --idempotency-key k {option} --key"
     first, again, other = [await shell(f"{line} {key}") for key in (KEYS[1], KEYS[1], KEYS[2])]
     assert (first.code, again.code) == (0, 0)
