@@ -13,6 +13,7 @@ from ..blocking.sent_future import SentFuture
 from ..errors import CuteError
 from ..models.streams import Receipt
 from ..protocol.batches import PackedBody, RecordRow, pack_rows_in_thread, unpack_rows
+from ..transport.routes import Route
 from .bulk import BulkPart, Outcome
 from .unchecked_failures import AnyFuture
 
@@ -63,6 +64,8 @@ class Share(msgspec.Struct):
     positions: Sequence[int]
     """Their positions in the topic's batch."""
     outcome: Outcome | None = None
+    refused_rows: Sequence[RecordRow | bytes] = ()
+    """The records, while they wait to be routed again."""
 
 
 class PendingBatch(msgspec.Struct, eq=False):
@@ -77,6 +80,8 @@ class PendingBatch(msgspec.Struct, eq=False):
     """
     share: Share | None = None
     """The holder of the outcome, if this is a part of a topic's batch; it then has no futures."""
+    route: Route | None = None
+    """The route that has chosen the batch's partition, if the client has done that."""
     joined_count: int = 1
     """Number of closed batches of which this one consists."""
     _packed: PackedBody | None = None

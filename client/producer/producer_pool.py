@@ -144,7 +144,7 @@ class ProducerPool:
                         self._free.append(producer)
                         raise
                     # The idle ones are probably lost too: expired, or of a replaced cluster.
-                    self._free.clear()
+                    self.discard_idle()
                     if (losses := losses + 1) > _LOST_MAX:
                         raise
                 else:
@@ -155,6 +155,9 @@ class ProducerPool:
         finally:
             if needs_slot:
                 self._release_slot()
+
+    def discard_idle(self) -> None:
+        self._free.clear()
 
     async def _register_in_order(self, stream: str, attempts: Attempts) -> RegisteredProducer:
         """Register a producer, and wait briefly for earlier appends that are registering theirs."""

@@ -17,6 +17,7 @@
   All flights are awaited, and only those after the last appended one are sent again.
 - The stream is a topic: a node says so only of a batch that it has not stored, and never will. As
   after any refusal, no later one is stored either, so `run` returns them all, to be routed.
+- The batch's route is outdated: the same, unless an attempt without a response may be stored.
 - With a `prefix`, nothing is sent after a failure: the later batches are refused.
 """
 
@@ -41,6 +42,7 @@ from ..errors import (
 from ..models.streams import Receipt
 from ..transport.calls.retry import Attempts, is_retryable, outcome_unknown, refusal_or_unknown
 from ..transport.links.progress import UPLOAD_BYTES_MIN
+from ..transport.routes import is_outdated_route
 from .pending_batch import PendingBatch
 from .producer_pool import PRODUCER_LOST, RegisteredProducer
 from .stored_failures import without_tracebacks
@@ -140,19 +142,21 @@ class SendWindow:
             self.prefix.unsent_count += batch.count
             self._fail(batch, self.prefix.refusal)
             return
+        if self.prefix is not None:
+            batch.route = self.prefix.route
         self._queue.append(batch)
         self._wake.set()
 
     async def run(self) -> list[PendingBatch]:
         """Send batches and resolve them until cancelled.
 
-        If the stream proves to be a topic, return the batches that are left, oldest first.
+        If a batch has to be routed, return it and the later ones, oldest first.
         """
         try:
             while True:
                 self._wake.clear()
                 while self._flights and _is_done(self._flights[0]):
-                    if _names_topic(self._flights[0]):
+                    if self._needs_routing(self._flights[0]):
                         return await self._take_unsent()
                     await self._resolve_oldest()
                 await self._fill_window()
@@ -161,6 +165,17 @@ class SendWindow:
         except BaseException:
             await self.close()
             raise
+
+    def _needs_routing(self, flight: _InFlightBatch) -> bool:
+        """Return whether a finished batch is certainly not stored, and belongs elsewhere."""
+        assert flight.task is not None
+        outcome = flight.task.result()
+        if flight.batch.route is None:
+            return isinstance(outcome, PartitionRequired)
+        if self.prefix is not None or not isinstance(outcome, Refused):
+            return False
+        failure = refusal_or_unknown(outcome, unanswered=flight.attempts.unanswered)
+        return is_outdated_route(failure)
 
     async def _take_unsent(self) -> list[PendingBatch]:
         await self._requeue_in_flight()
@@ -189,12 +204,13 @@ class SendWindow:
                 continue
             producer = self._producer
             assert producer is not None
-            started_at = monotonic()
+            started_at, batch = monotonic(), self._queue.popleft()
+            route_id = None if batch.route is None else batch.route.id
             flight = _InFlightBatch(
-                self._queue.popleft(),
+                batch,
                 (producer.id, producer.epoch, self._sequence),
                 started_at,
-                Attempts(started_at + self._timeout_s, cluster=producer.cluster),
+                Attempts(started_at + self._timeout_s, cluster=producer.cluster, route_id=route_id),
             )
             self._sequence += 1
             self._flights.append(flight)
@@ -397,10 +413,6 @@ def _is_sequence_taken(flight: _InFlightBatch, refusal: Refused) -> bool:
         expected = refusal.facts.get("expected")
         return isinstance(expected, int) and expected > flight.stamp[2]
     return isinstance(refusal, IdempotencyConflict)
-
-
-def _names_topic(flight: _InFlightBatch) -> bool:
-    return flight.task is not None and isinstance(flight.task.result(), PartitionRequired)
 
 
 def _is_done(flight: _InFlightBatch) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ..errors import Refused
+from ..transport.routes import Route
 
 
 class UnsettledBatches(msgspec.Struct, array_like=True, frozen=True):
@@ -32,6 +33,8 @@ class UnsettledBatches(msgspec.Struct, array_like=True, frozen=True):
 class StoredPrefix(msgspec.Struct):
     """The progress of a producer that sends nothing after a failure, and so leaves no holes."""
 
+    route: Route | None = None
+    """The route by which the owner has chosen the partition; batches fail once it is outdated."""
     count: int = 0
     """Number of leading records that are stored."""
     unsettled: UnsettledBatches | None = None

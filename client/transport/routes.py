@@ -1,4 +1,8 @@
-"""The partitions to which a client sends the keys of topics."""
+"""The partitions to which a client sends the keys of topics.
+
+A routed append carries the id of its route, and the leader refuses it once the route has changed.
+So a route is kept until such a refusal.
+"""
 
 from __future__ import annotations
 
@@ -7,21 +11,27 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
-from ...common.partitioners import Partitioner, hash_keys, partition_of
-from ..errors import Forbidden, Unavailable
+from ...common.partitioners import DEFAULT_PARTITIONER, Partitioner, hash_keys, partition_of
+from ...common.routes import ADDED_PARTITIONS, CHANGED_ROUTE
+from ..errors import Forbidden, PartitionRequired, Unavailable, UnknownStream
 from ..models.decoding import Decoder
+from ..older_nodes.routes import unchecked_lifetime_s
+from ..partitions import partition_required
 from ..protocol import wire
 from .caller import ClusterCaller
 from .calls.call import Call
 from .calls.retry import Attempts
 
 REFRESH_S: Final = 3.0
-"""Age at which a route is requested again, when it is next needed."""
+"""Age at which a route without an id is requested again, when it is next needed."""
 TOPICS_MAX: Final = 10_000
+_FREE_KEYS: Final = (
+    "its `partitioner` is none, so a key belongs to none of them. Name the partition"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +42,12 @@ class Route:
     partitions: Sequence[str]
     """Names of the partitions, by number; of a plain stream, only its own."""
     is_compacted: bool = field(default=False, compare=False)
-    """If so, it must not be used for later records: a tombstone would miss a misplaced value."""
+    id: str | None = None
+    """The condition `if_route` of the appends that it routes; None if nodes cannot check it."""
+
+    def lifetime_s(self, refresh_s: float) -> float:
+        """Return the time after its request within which it routes newly accepted records."""
+        return inf if self.id is not None else unchecked_lifetime_s(self, refresh_s)
 
     def partition_for(self, key: bytes | None) -> str:
         """Return the name of a key's partition; without a key, that of the first."""
@@ -49,7 +64,34 @@ class Route:
         return {name: own for name, own in zip(self.partitions, positions, strict=True) if own}
 
 
-route_from = Decoder(Route)
+@dataclass(frozen=True, slots=True)
+class TopicRouting:
+    """A node's response about a topic's partitioner."""
+
+    partitioner: Literal["murmur2", "crc32", "fnv1a", "none"]
+    partitions: Sequence[str]
+    is_fixed: bool = True
+    is_compacted: bool = False
+    route_id: str | None = None
+
+    def route(self, topic: str, partitioner: Partitioner | None = None) -> Route:
+        """Return the route, by default with the topic's hash. Raises PartitionRequired for none."""
+        if partitioner is None and self.partitioner != "none":
+            partitioner = self.partitioner
+        if partitioner is None and len(self.partitions) > 1:
+            raise partition_required(topic, len(self.partitions), _FREE_KEYS)
+        used = partitioner or DEFAULT_PARTITIONER
+        return Route(used, self.partitions, self.is_compacted, self.route_id)
+
+
+routing_from = Decoder(TopicRouting)
+
+
+def is_outdated_route(failure: object) -> bool:
+    """Return whether a routed append has failed because its topic has changed."""
+    if isinstance(failure, PartitionRequired):
+        return failure.facts.get("reason") in (ADDED_PARTITIONS, CHANGED_ROUTE)
+    return isinstance(failure, UnknownStream)
 
 
 def partitioner_path(topic: str) -> str:
@@ -60,14 +102,10 @@ class _Topic(msgspec.Struct):
     route: Route | None = None
     """The route with which the client may append; None until one is needed."""
     requested_at: float = -inf
+    cluster: str | None = None
+    """Id of the cluster that has given the route."""
     lock: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
     """Held during a request for the route, which concurrent appends share."""
-
-    def fresh_route(self, since: float) -> Route | None:
-        """Return the route if it may be used for records that were accepted at `since`."""
-        if self.route is not None and self.route.is_compacted and self.requested_at <= since:
-            return None
-        return self.route if monotonic() < self.requested_at + REFRESH_S else None
 
 
 class Routes:
@@ -100,15 +138,30 @@ class Routes:
     def was_read_as_topic(self, stream: str) -> bool:
         return stream in self._read_topics
 
-    async def for_appends(self, topic: str, deadline: float, since: float | None = None) -> Route:
-        """Return a recent route, and fix the topic's partitioner if it has none.
+    def cached(self, topic: str, since: float) -> Route | None:
+        """Return the known route if it may be used for records that were accepted at `since`."""
+        known = self._topics.get(topic)
+        if known is None or known.route is None or known.cluster != self._caller.session.cluster:
+            return None
+        return (
+            known.route if since < known.requested_at + known.route.lifetime_s(REFRESH_S) else None
+        )
 
-        A compacted topic's route has been requested after `since`, by default after this call.
-        Raises only Refused: PartitionRequired if the topic's keys rule out routing, UnknownStream.
+    async def for_appends(
+        self, topic: str, deadline: float, since: float | None = None, refused: Route | None = None
+    ) -> Route:
+        """Return the route for records that were accepted at `since`, by default now.
+
+        This fixes the topic's partitioner if it has none. The result is the same object for as long
+        as the route stays the same, and is never the object `refused`.
+
+        Raises only Refused: PartitionRequired if the topic cannot route keys, UnknownStream.
         """
         since = monotonic() if since is None else since
         known = self._topics.get(topic) or self.add(topic)
-        if (route := known.fresh_route(since)) is not None:
+        if known.route is refused:
+            known.route = None
+        if (route := self.cached(topic, since)) is not None:
             return route
         await self._caller.lifetime.switch_to_loop()
         try:
@@ -117,26 +170,34 @@ class Routes:
         except TimeoutError:
             raise Unavailable(f"timed out waiting for the partitioner of {topic}") from None
         try:
-            if (route := known.fresh_route(since)) is None:
-                requested_at = monotonic()
-                route = known.route = await self._request("POST", topic, deadline)
-                known.requested_at = requested_at if len(route.partitions) > 1 else -inf
-            return route
+            return self.cached(topic, since) or await self._renew(topic, known, deadline)
         finally:
             known.lock.release()
 
-    def note_partitions(self, topic: str, count: int) -> None:
-        """Let the next append request the route, unless that has `count` partitions."""
+    async def _renew(self, topic: str, known: _Topic, deadline: float) -> Route:
+        requested_at = monotonic()
+        route = await self._request("POST", topic, deadline)
+        if known.route is None or known.route != route:
+            known.route = route
+        is_plain = route.id is None and len(route.partitions) == 1  # nothing would show its growth
+        known.requested_at = -inf if is_plain else requested_at
+        known.cluster = self._caller.session.cluster
+        return known.route
+
+    def note(self, topic: str, route: Route) -> None:
+        """Let the next append request the route, unless the known one equals `route`."""
         known = self.add(topic)
-        if known.route is not None and len(known.route.partitions) != count:
-            known.requested_at = -inf
+        if known.route != route:
+            known.route = None
 
     async def look_up(self, topic: str, deadline: float) -> Route:
-        """Like `for_appends`, for any token."""
+        """Request the leader's route. This fixes the topic's partitioner if the token may write."""
         try:
-            return await self.for_appends(topic, deadline)
+            route = await self._request("POST", topic, deadline)
         except Forbidden:
             return await self._request("GET", topic, deadline)
+        self.note(topic, route)
+        return route
 
     async def _request(self, method: str, topic: str, deadline: float) -> Route:
         # Not `writes`: whatever its outcome, no record has been sent.
@@ -148,4 +209,4 @@ class Routes:
             tells_timeout=method == "POST",
             hedge="write" if method == "POST" else None,
         )
-        return await self._caller.call(call, Attempts(deadline), route_from)
+        return (await self._caller.call(call, Attempts(deadline), routing_from)).route(topic)

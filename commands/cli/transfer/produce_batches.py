@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import zlib
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from ....client.aio.concurrency import cancel_tasks
 from ....client.internal import stop_at_first_failure
-from ....client.transport.routes import Route
+from ....client.transport.routes import Route, is_outdated_route
 from ....common.units import count_text
 from ...admin.keys import KeyRouter, Records, split_records
 from .produce_resume import (
@@ -50,6 +52,9 @@ class BatchedRun:
 
     A producer sends nothing after a failure, so each partition has a prefix of its records. A
     resumed run divides the input as the earlier one did, until it is past all that one has sent.
+
+    If the leader refuses the route, the records after those prefixes are divided by the new one. No
+    point describes the stored records until all of them have followed.
     """
 
     def __init__(
@@ -79,6 +84,9 @@ class BatchedRun:
         self._unsent: list[dict[str, Records]] = []
         """The portions, by partition, that wait until all stored records are checked."""
         self._unsent_bytes = 0
+        self._has_failed = asyncio.Event()
+        """Set when records of the present producers have failed."""
+        self._is_rerouting = False
 
     async def send(
         self, portions: AsyncIterator[Portion], count_more: Counter, signals: StopSignals
@@ -102,7 +110,7 @@ class BatchedRun:
             return self._start
         if self._is_caught_up and self._tally.failure is None and self._is_all_sent:
             return ResumePoint(self._read_count, checksum=self._read_checksum)
-        if not all(each.prefix.is_tracked for each in self._sent.values()):
+        if self._is_rerouting or not all(each.prefix.is_tracked for each in self._sent.values()):
             return None
         partitions = tuple(map(self._point_of, self._route.partitions))
         point = ResumePoint(self._start.count, partitions, self._start_checksum)
@@ -132,9 +140,7 @@ class BatchedRun:
     ) -> None:
         await self._check_bare_count()
         while self._tally.failure is None and signals.number is None:
-            portion = None
-            async with signals.reading.enforced():
-                portion = await anext(portions, None)
+            portion = await self._next_portion(portions, signals)
             if signals.number is not None:  # Ctrl-C may have cut a pipe's last line
                 return
             if portion is None:
@@ -143,6 +149,32 @@ class BatchedRun:
                 return
             await self._send_portion(portion)
             count_more(len(portion.records), portion.size)
+
+    async def _next_portion(
+        self, portions: AsyncIterator[Portion], signals: StopSignals
+    ) -> Portion | None:
+        """Return the next portion; None at the input's end or a signal.
+
+        Refused records are routed again meanwhile, since a pipe may stay silent for hours.
+        """
+        if self._route is None or self._route.id is None:
+            async with signals.reading.enforced():
+                return await anext(portions, None)
+            return None
+        reading = asyncio.ensure_future(anext(portions, None))
+        try:
+            while not reading.done() and signals.number is None:
+                failing = asyncio.create_task(self._has_failed.wait())
+                try:
+                    async with signals.reading.enforced():
+                        await asyncio.wait([reading, failing], return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    failing.cancel()
+                if self._has_failed.is_set():
+                    await self._flush()
+            return reading.result() if reading.done() else None
+        finally:
+            await cancel_tasks(reading)
 
     async def _check_bare_count(self) -> None:
         """Refuse the user's count of stored records where they need not be the input's first."""
@@ -195,9 +227,10 @@ class BatchedRun:
                 await self._send_records(name, own)
         self._unflushed_bytes += self._unsent_bytes
         self._unsent_bytes = 0
-        if len(route.partitions) > 1 and self._unflushed_bytes > _UNFLUSHED_BYTES_MAX:
-            await self._flush()
         self._tally.collect()
+        is_full = len(route.partitions) > 1 and self._unflushed_bytes > _UNFLUSHED_BYTES_MAX
+        if is_full or (route.id is not None and self._tally.failure is not None):
+            await self._flush()
 
     def _skip_stored(self, records: Records) -> Records:
         """Return the records after the leading ones that are stored, and check those."""
@@ -225,7 +258,13 @@ class BatchedRun:
         if records:
             producer = self._producer(name)
             self._sent[name].add(records)
-            self._tally.wait_for(name, len(records), await producer.send_many(records))
+            future = await producer.send_many(records)
+            future.add_done_callback(self._note_failure)
+            self._tally.wait_for(name, len(records), future)
+
+    def _note_failure(self, future: asyncio.Future[list[int]]) -> None:
+        if not future.cancelled() and future.exception() is not None:
+            self._has_failed.set()
 
     async def _current_route(self) -> Route:
         """Return the route for the next records. Keys that move must not overtake their records."""
@@ -235,10 +274,14 @@ class BatchedRun:
             await self._flush()
             if self._tally.failure is None:
                 await self._close_producers()
-                self._route, self._start = route, ResumePoint(self._read_count)
-                self._start_checksum = self._read_checksum
-                self._resumed, self._sent = {}, {}
+                self._begin_route(route)
         return self._route
+
+    def _begin_route(self, route: Route) -> None:
+        """Use `route` after the records that were read. No producer may be open."""
+        self._route, self._start = route, ResumePoint(self._read_count)
+        self._start_checksum = self._read_checksum
+        self._resumed, self._sent = {}, {}
 
     def _first_route(self, current: Route) -> Route:
         """Return the route of the run that is resumed, if it matters; otherwise `current`."""
@@ -255,7 +298,9 @@ class BatchedRun:
             name: ResumedPartition(name, point, self._start_checksum)
             for name, point in zip(names, points, strict=True)
         }
-        return Route(current.partitioner, names)
+        return (
+            current if len(names) == len(current.partitions) else Route(current.partitioner, names)
+        )
 
     def _producer(self, name: str) -> BatchingProducer:
         if name not in self._producers:
@@ -265,14 +310,47 @@ class BatchedRun:
                 compression=self._plan.compression,
                 create=self._plan.create,
             )
-            prefix = stop_at_first_failure(self._producers[name])
+            assert self._route is not None
+            checked = None if self._route.id is None else self._route
+            prefix = stop_at_first_failure(self._producers[name], checked)
             self._sent[name] = SentPartition(self._point_of(name), prefix)
         return self._producers[name]
 
     async def _flush(self) -> None:
+        """Wait for the outcomes of all records; route those again whose route was outdated."""
+        await self._flush_producers()
+        while self._is_route_refused:
+            self._router.discard()
+            await self._reroute(await self._router.route())
+
+    @property
+    def _is_route_refused(self) -> bool:
+        """True if records have failed, all because of their route, and may be divided anew."""
+        if self._route is None or self._route.id is None or not self._is_caught_up:
+            return False
+        refusals = [each.prefix.refusal for each in self._sent.values() if each.prefix.refusal]
+        return bool(refusals) and all(map(is_outdated_route, refusals))
+
+    async def _reroute(self, route: Route) -> None:
+        """Store the refused records by `route`. Each key's are in one share, and in their order."""
+        refused = [record for each in self._sent.values() for record in each.unstored()]
+        await self._close_producers()
+        self._tally.forget_refusals()
+        self._is_rerouting = True
+        self._begin_route(route)
+        for name, own in split_records(route, refused).items():
+            await self._send_records(name, own)
+        await self._flush_producers()
+        if self._tally.failure is None:
+            await self._close_producers()
+            self._begin_route(route)
+            self._is_rerouting = False
+
+    async def _flush_producers(self) -> None:
         for producer in self._producers.values():
             await producer.flush()
         self._unflushed_bytes = 0
+        self._has_failed.clear()
         self._tally.collect()
 
     async def _close_producers(self) -> None:

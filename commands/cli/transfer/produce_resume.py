@@ -208,6 +208,11 @@ class SentPartition:
         count = self._start.count + self.prefix.count
         return PartitionPoint(count, self.prefix.unsettled, self._checksum)
 
+    def unstored(self) -> Records:
+        """Return the records after the stored ones."""
+        self._sum_stored()
+        return self._unsummed
+
     def _sum_stored(self) -> None:
         if count := self.prefix.count - self._summed_count:
             self._checksum = extend_checksum(self._checksum, self._unsummed[:count])

@@ -94,10 +94,17 @@ class ProduceTotals:
         self.refused -= count
         self.not_sent += count
 
+    def forget_refusals(self) -> None:
+        """Stop counting the records that were refused or held back, since they are sent again."""
+        self.refused = self.not_sent = 0
+        self.failure = None
+
     def stop_at(self, point: ResumePoint | None) -> None:
         """Note that the run has stopped early. Without stored records, a rerun needs no point."""
         if point is None:
-            print_note(f"cannot be resumed: {self.stream} has become a topic during this run")
+            print_note(
+                f"cannot be resumed: the partitions of {self.stream} have changed during this run"
+            )
         elif point.stored_count or point.unsettled_count:
             self.point = point
 
