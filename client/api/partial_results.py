@@ -344,10 +344,13 @@ def check_partial_condition(removal: Removal, stream_id: str | None) -> None:
     """
     stream, start, is_trim = removal
     if is_trim:
+        option = f"after={start - 1}"
+        if is_partition(stream):
+            option = f"from_time, or by the partition's name with {option}"
         detail = (
             f"the query behind this condition lacked the records of {stream} before offset {start},"
             " which were removed by a trim. To decide by the retained records alone, query with"
-            f" after={start - 1}"
+            f" {option}"
         )
         raise Gap(0, start, facts={"stream": stream, "log_start_offset": start}, detail=detail)
     if stream_id not in _warned_of_conditions and len(_warned_of_conditions) < _WARNED_MAX:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from eventsourcing.persistence import IntegrityError, Tracking, TrackingRecorder
 
-from ...common.partitions import public_name
+from ...common.partitions import number_of, public_name
 from ..errors import ConditionFailed, UnknownKey
 from ..models.conditions import Unchanged
 from ..models.groups import TxAppend, TxReceipt
@@ -73,7 +73,9 @@ class CuteTrackingRecorder(TrackingRecorder):
                 try:
                     receipt = self.client.transact([*appends, last])
                 except ConditionFailed as failed:
-                    if failed.facts.get("part_index") != len(appends):
+                    # Reading the first partition again would not show a conflict in another.
+                    is_elsewhere = number_of(str(failed.facts.get("stream", ""))) > 0
+                    if failed.facts.get("part_index") != len(appends) or is_elsewhere:
                         raise
                     newest = self._latest_with_id(name)
                 else:

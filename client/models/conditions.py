@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
+from ..record import Record
+
 TermValue: TypeAlias = str | bytes | float | bool | None
 """A value in a query. A str or bytes is exactly that text, and a number also its text."""
 TermValues: TypeAlias = TermValue | Sequence[TermValue] | set[str] | frozenset[str]
@@ -15,18 +17,48 @@ or with a list of alternative values. An item without terms matches every record
 """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Unchanged:
-    """A condition of an append: `key` has no record after offset `since`; with -1, none at all.
+    """A condition of an append: a key has no newer record, in any partition.
 
-    In an append by a topic's name, -1 without a `stream_id` covers all partitions, and any other
-    condition raises PartitionRequired. In an append to a partition, it covers only that one.
+    `Unchanged(record)` holds while a record that was read is the last of its key. It fails once
+    that record is gone, also if the stream was recreated.
+
+    `Unchanged(key, since)` holds while the key has no record after the offset `since`; with -1,
+    none at all. In an append by a topic's name, an offset needs its partition as `stream`, or
+    raises PartitionRequired.
     """
 
     key: bytes | str
     since: int
     stream_id: str | None = field(default=None, compare=False)
     """The id of the stream that was read; the condition fails on any other."""
+    stream: str | None = None
+    """The partition to which `since` belongs; by default, that which the append names."""
+    _record: Record | None = field(default=None, compare=False, repr=False)
+
+    def __init__(
+        self,
+        key: Record | bytes | str,
+        since: int | None = None,
+        stream_id: str | None = None,
+        stream: str | None = None,
+        _record: Record | None = None,
+    ) -> None:
+        if isinstance(key, Record):
+            if since is not None or stream is not None:
+                raise TypeError("with a Record, omit since and stream: the record has both")
+            if key.key is None or key.offset is None:
+                raise ValueError("Unchanged: expected a record that was read, and has a key")
+            key, since, stream, _record = key.key, key.offset, key.stream, key
+        elif since is None:
+            raise TypeError("Unchanged: expected a record that was read, or a key and since")
+        assign = object.__setattr__  # the class is frozen
+        assign(self, "key", key)
+        assign(self, "since", since)
+        assign(self, "stream_id", stream_id)
+        assign(self, "stream", stream)
+        assign(self, "_record", _record)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +69,8 @@ class NoMatch:
     4711 and "4711" each conflict with both the number and the text. On a `value:` index, a JSON
     string such as '"ann"' conflicts with that text, with and without its quotes.
 
-    In an append by a topic's name, -1 without a `stream_id` covers all partitions, and any other
-    condition raises PartitionRequired. In an append to a partition, it covers only that one.
+    It covers all partitions of a topic. An offset belongs to the partition that the append names,
+    and raises PartitionRequired with the topic's name: use the `condition` of a `query` there.
     """
 
     index: str
@@ -79,8 +111,12 @@ class NoMatchAny:
     """The id of the stream that was read; the condition fails on any other."""
     _removal: Removal | None = field(default=None, compare=False, repr=False)
     """The removed records that the query lacked, if any."""
+    _partition: str | None = field(default=None, repr=False)
+    """The partition to which `after` belongs, in the condition of a topic's query."""
+    _after_index: int | None = field(default=None, repr=False)
+    """The Raft index that takes the place of `after`, in the condition of a topic's query."""
     _topic: tuple[str, int] | None = field(default=None, compare=False, repr=False)
-    """The name and the number of partitions of a topic whose query no condition can guard."""
+    """The name and the number of partitions of a topic whose nodes cannot guard its query."""
 
 
 Condition: TypeAlias = Unchanged | NoMatch | NoMatchAny

@@ -66,8 +66,7 @@ class QueryResult:
     condition: NoMatchAny
     """The condition, for `only_if`, that no record after those examined matches the query.
 
-    It also fails once the stream has been recreated or restored. That of a query by a topic's
-    name raises PartitionRequired, unless no record matched its items.
+    It also fails once the stream has been recreated or restored.
     """
 
 

@@ -19,11 +19,11 @@ leads. So the batcher returns it only after a `LeadershipCheck`.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
-from ...common.partitions import topic_of
+from ...common.partitions import public_name, topic_of
 from ...common.rate_limit import rate_limited
 from ..errors import ConditionFailed, NoLeader, Refused, UnknownStream, unknown_stream
 from ..model.types import Append, NoRecord
@@ -38,6 +38,7 @@ from ..state.commands import (
     Transact,
 )
 from ..state.duplicates import FirstReceipt, may_be_duplicate
+from ..state.index_definitions import IndexDefinition
 from ..state.machine import StateMachine
 from ..state.stream import Stream
 from ..state.transactions import attribute_refusal
@@ -103,7 +104,7 @@ class AppendCondition(NamedTuple):
     condition: NoRecord
     part_index: int | None
     is_bare: bool = False
-    """True if the client gave a bare name: the condition then covers all partitions if it can."""
+    """True if the client gave a bare name, which is then `stream`."""
 
 
 def conditions_of(append: Append, part_index: int | None = None) -> list[AppendCondition]:
@@ -113,25 +114,57 @@ def conditions_of(append: Append, part_index: int | None = None) -> list[AppendC
 
 
 class StreamConditions:
-    """One command's append conditions on one stream, and how far they have been checked."""
+    """One command's conditions on a stream or topic, and how far they have been checked."""
 
-    __slots__ = ("checked_to", "conditions", "indexes", "name", "next_partition", "stream")
+    __slots__ = ("checked_to", "conditions", "indexes", "is_in_topic", "next_partition", "streams")
 
-    def __init__(self, stream: Stream) -> None:
-        self.stream = stream
-        self.name = stream.name
-        """The name by which a refusal refers to the stream."""
-        self.indexes = dict(stream.indexes)
+    def __init__(
+        self, streams: list[Stream], next_partition: str | None = None, *, is_in_topic: bool = False
+    ) -> None:
+        self.streams = streams
+        """The partitions that the conditions cover, by number."""
+        self.next_partition = next_partition
+        """Name of the first partition that does not exist, if the conditions would cover it."""
+        self.is_in_topic = is_in_topic
+        """True if a refusal refers to the streams as partitions."""
+        self.indexes: dict[Stream, dict[str, IndexDefinition]] = {}
         """The index definitions with which the conditions were interpreted."""
         self.conditions: dict[ExcludedRecords, None] = {}
-        self.checked_to = stream.next_offset
-        """Offset below which no record violates a condition."""
-        self.next_partition: str | None = None
-        """Name of the first partition that does not exist, if a condition covers all of them."""
+        self.checked_to = {stream: stream.next_offset for stream in streams}
+        """The offset in each partition below which no record violates a condition."""
 
-    def add(self, condition: ExcludedRecords) -> ExcludedRecords:
+    def add(self, condition: ExcludedRecords, indexes_of: Stream) -> None:
+        """Add a condition that names the indexes of the partition `indexes_of`."""
         self.conditions[condition] = None
-        return condition
+        if indexes_of not in self.indexes:
+            self.indexes[indexes_of] = dict(indexes_of.indexes)
+
+    def is_outdated(self, streams: Mapping[str, Stream]) -> bool:
+        """Return whether the stream was replaced, or its partitions or indexes have changed."""
+        first = self.streams[0]
+        if streams.get(first.name) is not first or self.next_partition in streams:
+            return True
+        for stream, indexes in self.indexes.items():  # noqa: SIM110  # each check calls this
+            if stream.indexes != indexes:
+                return True
+        return False
+
+    def conflict(self, condition: ExcludedRecords, stream: Stream, offset: int) -> Refused:
+        """Return the refusal for the record that violates a condition."""
+        detail = f"the condition conflicts with the record at offset {offset}"
+        if not self.is_in_topic:
+            return _with_part_index(ConditionFailed(detail, actual=offset), condition.part_index)
+        name = public_name(stream.name)
+        detail += f" in {name}"
+        if condition.partition not in (None, stream.name):
+            topic = topic_of(name)
+            detail += (
+                f". A condition covers the whole topic, so read {topic} again, and not only one"
+                " partition. If each partition has keys and values of its own on purpose, run: cute"
+                f" stream alter {topic} --config partitioner=none"
+            )
+        refusal = ConditionFailed(detail, actual=offset, stream=name)
+        return _with_part_index(refusal, condition.part_index)
 
 
 class Guard:
@@ -155,7 +188,12 @@ class Guard:
         `knows_all` returns whether this node proposed every entry that is not applied yet.
         """
         self._command = command
-        self.watches = {watch.stream.name: watch for watch in watches}
+        self._all = watches
+        self.watches: dict[str, list[StreamConditions]] = {}
+        """The conditions that cover each partition, by its name."""
+        for watch in watches:
+            for stream in watch.streams:
+                self.watches.setdefault(stream.name, []).append(watch)
         self._machine = machine
         self._knows_all = knows_all
         self.cleared = 0
@@ -166,8 +204,7 @@ class Guard:
     def join(self, matcher: Matcher) -> None:
         """Register the conditions with the shared `matcher`; must be called before `check`."""
         self._matcher = matcher
-        watches = self.watches.values()
-        self._group = matcher.join({watch.stream.id: [*watch.conditions] for watch in watches})
+        self._group = matcher.join([(each.streams[0].id, each.conditions) for each in self._all])
 
     def check(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
         """Check the conditions against the applied records and the commands in flight.
@@ -181,7 +218,7 @@ class Guard:
         if isinstance(duplicate := self._machine.duplicate_of(self._command), FirstReceipt):
             return duplicate
         try:
-            for watch in self.watches.values():
+            for watch in self._all:
                 if (verdict := self._check_applied(watch)) is not Verdict.HOLDS:
                     return verdict
             for number, command in ahead:
@@ -189,32 +226,39 @@ class Guard:
                     return verdict
                 self.cleared = number
         except Exception as error:
-            return refuse_after_error(", ".join(self.watches), error, None)
+            names = ", ".join(each.streams[0].name for each in self._all)
+            return refuse_after_error(names, error, None)
         return Verdict.HOLDS
 
     def _check_applied(self, watch: StreamConditions) -> Verdict | Refused:
         """Check the records that were applied since the last check."""
-        stream, streams = watch.stream, self._machine.streams
-        if streams.get(stream.name) is not stream or watch.indexes != stream.indexes:
+        if watch.is_outdated(self._machine.streams):
             return Verdict.RECHECK
-        if watch.next_partition in streams:
-            return Verdict.RECHECK
-        while watch.conditions and watch.checked_to < stream.next_offset:
+        for stream, checked_to in watch.checked_to.items() if watch.conditions else ():
+            if checked_to < stream.next_offset:
+                verdict = self._check_partition(watch, stream)
+                if verdict is not Verdict.HOLDS:
+                    return verdict
+        return Verdict.HOLDS
+
+    def _check_partition(self, watch: StreamConditions, stream: Stream) -> Verdict | Refused:
+        while (start := watch.checked_to[stream]) < stream.next_offset:
             if not self._matcher.spend(1):
                 return Verdict.BEHIND
-            batches = self._machine.cache.newest(stream.id, watch.checked_to, _CHECK_BYTES)
+            batches = self._machine.cache.newest(stream.id, start, _CHECK_BYTES)
             if not batches:
                 return Verdict.RECHECK
             for batch in batches:
-                matches = self._matcher.matches(self._group, stream.id, batch.base_offset, batch)
+                key = stream.name, batch.base_offset
+                matches = self._matcher.matches(self._group, watch.streams[0].id, key, batch)
                 if matches is None:
                     return Verdict.BEHIND
                 if not matches.keys().isdisjoint(watch.conditions.keys()):
                     broken = next(each for each in watch.conditions if each in matches)
                     if isinstance(found := matches[broken], Exception):
                         return refuse_after_error(stream.name, found, broken.part_index)
-                    return condition_failed(watch.name, found, broken.part_index)
-                watch.checked_to = batch.next_offset
+                    return watch.conflict(broken, stream, found)
+                watch.checked_to[stream] = batch.next_offset
         return Verdict.HOLDS
 
     def _check_in_flight(self, number: int, command: Command) -> Verdict:
@@ -240,13 +284,15 @@ class Guard:
         return Verdict.HOLDS
 
     def _check_pending_append(self, key: tuple[int, int], append: AppendBatch) -> Verdict:
-        watch = self.watches.get(append.stream)
-        if watch is None or not watch.conditions:
-            return Verdict.HOLDS
-        matches = self._matcher.matches(self._group, watch.stream.id, key, append)
-        if matches is None:
-            return Verdict.BEHIND
-        return Verdict.HOLDS if matches.keys().isdisjoint(watch.conditions.keys()) else Verdict.WAIT
+        for watch in self.watches.get(append.stream, ()):
+            if not watch.conditions:
+                continue
+            matches = self._matcher.matches(self._group, watch.streams[0].id, key, append)
+            if matches is None:
+                return Verdict.BEHIND
+            if not matches.keys().isdisjoint(watch.conditions.keys()):
+                return Verdict.WAIT
+        return Verdict.HOLDS
 
 
 class UnlessDuplicate:
@@ -334,15 +380,6 @@ class SameStream:
 
 
 AnyGuard: TypeAlias = Guard | UnlessDuplicate | SameStream
-
-
-def condition_failed(stream: str, offset: int, part_index: int | None) -> Refused:
-    detail = f"the condition conflicts with the record at offset {offset}"
-    if stream == topic_of(stream):
-        return _with_part_index(ConditionFailed(detail, actual=offset), part_index)
-    return _with_part_index(
-        ConditionFailed(f"{detail} in {stream}", actual=offset, stream=stream), part_index
-    )
 
 
 def undecidable_refusal(detail: str, part_index: int | None, **facts: int | str) -> Refused:

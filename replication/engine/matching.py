@@ -9,7 +9,7 @@ that is spent the loop handles other events first.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -63,12 +63,15 @@ class Query(Protocol):
 
 @dataclass(slots=True, eq=False)
 class ExcludedRecords:
-    """One condition on one stream: no record from offset `start` on matches `query`."""
+    """One condition on a stream or topic: no record from offset `start` on matches `query`."""
 
     query: Query
     start: int
+    """It is 0 for a topic, whose guard sees only records that are later than the condition."""
     part_index: int | None = None
     """Number of the append within its transaction; None outside of one."""
+    partition: str | None = None
+    """Stored name of the partition that the append names, if it names one."""
     value_count: int = field(init=False)
 
     def __post_init__(self) -> None:
@@ -181,15 +184,16 @@ class Matcher:
         self._open: Group | None = None
         self._budget = BUDGET
 
-    def join(self, conditions: Mapping[int, Sequence[ExcludedRecords]]) -> Group:
+    def join(self, conditions: Iterable[tuple[int, Collection[ExcludedRecords]]]) -> Group:
         """Add one command's conditions, by stream id, to a `Group`, and return that group.
 
+        The conditions on all partitions of a topic have the id of the first.
         A new group is started if the current one is full or has begun matching.
         """
         group = self._open
         if group is None or group.tables or group.value_count > GROUP_VALUES_MAX:
             group = self._open = Group()
-        for stream_id, listed in conditions.items():
+        for stream_id, listed in conditions:
             group.conditions[stream_id] += listed
             for each in listed:
                 group.value_count += each.value_count
@@ -216,8 +220,8 @@ class Matcher:
     ) -> Matches | None:
         """Return the conditions of `group` that `batch` violates; None if not known yet.
 
-        `batch` is applied or in flight, and `key` identifies it within the stream. A large append
-        is not matched before it is applied.
+        `batch` is applied or in flight, and `key` identifies it. `stream_id` is that under which
+        the conditions have joined. A large append is not matched before it is applied.
         """
         if not self.spend(1):
             return None

@@ -40,9 +40,17 @@ AskedItems = Sequence[Sequence[RequestedTerm]]
 """A query: a record matches if it meets all terms of any item."""
 
 
+class RecordMark(NamedTuple):
+    """What tells a record from another with its key and offset, as in a recreated stream."""
+
+    timestamp: int
+    value_crc32: int
+    """CRC-32 of the value; 0 for a tombstone."""
+
+
 @dataclass(frozen=True, slots=True)
 class NoRecord:
-    """A condition: no record after an offset matches a query."""
+    """A condition: no record after a place in the order of the commits matches a query."""
 
     items: AskedItems
     after: int
@@ -52,11 +60,22 @@ class NoRecord:
 
     If `items` is empty, only the id is checked.
     """
+    partition: str | None = None
+    """Stored name of the partition to which `after` belongs; None for the append's own."""
+    after_index: int | None = None
+    """A Raft index instead of `after`: only the records of later entries count."""
+    record: RecordMark | None = None
+    """The record of the key that must be at `after`. It also shows the partition."""
 
     @property
-    def can_cover_topic(self) -> bool:
-        """False if it has an offset or an id, each of which belongs to one partition."""
-        return self.after < 0 and self.stream_id is None
+    def needs_partition(self) -> bool:
+        """True if it has an offset of the append's partition, which a topic's name does not say."""
+        return self.after >= 0 and self.partition is None and self.record is None
+
+    @property
+    def names_place(self) -> bool:
+        """True if it says by itself from where in a topic's commits it counts."""
+        return not (self.partition is self.after_index is self.record is None)
 
     @property
     def only_key(self) -> bytes | None:

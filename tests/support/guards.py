@@ -37,7 +37,7 @@ def watch_of(
     stream: Stream, value: bytes, start: int = 0, source: Source = KEYS
 ) -> StreamConditions:
     """Return a pending condition: no record from offset `start` on has `value` in `source`."""
-    watch = StreamConditions(stream)
-    watch.checked_to = start
-    watch.add(ExcludedRecords(Query([[Term(source, [text_value(value)])]]), start))
+    watch = StreamConditions([stream])
+    watch.checked_to[stream] = start
+    watch.add(ExcludedRecords(Query([[Term(source, [text_value(value)])]]), start), stream)
     return watch

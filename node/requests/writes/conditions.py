@@ -11,9 +11,11 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from cute_logger.replication.model.types import NoRecord, RequestedTerm
+from cute_logger.common.partitions import stored_name
+from cute_logger.replication.model.types import AskedItems, NoRecord, RecordMark, RequestedTerm
 from cute_logger.storage.indexes.values import TermType
 
+from ..names import checked_name
 from ..problems import invalid
 from ..queries import INTEGER_MAX, Count
 from ..terms import Items, check_size, parse_items
@@ -23,13 +25,25 @@ After: TypeAlias = Annotated[int, Meta(ge=-1, le=INTEGER_MAX)]
 StreamId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
+class ReadRecord(msgspec.Struct, forbid_unknown_fields=True):
+    """What tells a record from another with its key and offset, as in a recreated stream."""
+
+    timestamp: Annotated[int, Meta(ge=-INTEGER_MAX - 1, le=INTEGER_MAX)]
+    value_crc32: Annotated[int, Meta(ge=0, lt=1 << 32)]
+    """CRC-32 of the value, as in zlib; 0 for a tombstone."""
+
+
 class Unchanged(msgspec.Struct, forbid_unknown_fields=True):
-    """The condition that no record with this key lies after the offset `since`."""
+    """The condition that no record with this key was committed after the offset `since`."""
 
     since: After
     """Offset after which the key must not occur; -1: it must not occur at all."""
     key: str | UnsetType = UNSET
     key_b64: str | UnsetType = UNSET
+    stream: str | UnsetType = UNSET
+    """The partition to which `since` belongs; by default, that which the append names."""
+    record: ReadRecord | UnsetType = UNSET
+    """The key's record that must still be at `since`. Without `stream`, in any partition."""
     stream_id: StreamId | UnsetType = UNSET
     """The `id` that the stream must have, for this condition alone."""
 
@@ -37,8 +51,13 @@ class Unchanged(msgspec.Struct, forbid_unknown_fields=True):
 class NoMatch(msgspec.Struct, forbid_unknown_fields=True):
     """The condition that no record after `after` matches `any`, or has `eq` in `index`."""
 
-    after: After
+    after: After | UnsetType = UNSET
     """Offset after which no record may match; -1: none may match at all."""
+    stream: str | UnsetType = UNSET
+    """The partition to which `after` belongs; by default, that which the append names."""
+    after_index: Count | UnsetType = UNSET
+    """Instead of `after`, the Raft index after which no record may match: the `index` of the
+    first page of a query."""
     any: Items | UnsetType = UNSET
     """A query: a record matches if it matches all terms of any of these lists. `[[]]` matches
     all."""
@@ -125,6 +144,9 @@ def no_record_checks(condition: Condition) -> Iterator[NoRecord]:
         excluded = (
             _convert_unchanged(each) if isinstance(each, Unchanged) else _convert_no_match(each)
         )
+        if each.stream is not UNSET:
+            name = checked_name("if", each.stream, writes=False)
+            excluded = replace(excluded, partition=stored_name(name))
         stream_id = each.stream_id or condition.stream_id
         yield replace(excluded, stream_id=stream_id) if stream_id else excluded
 
@@ -133,17 +155,32 @@ def _convert_unchanged(unchanged: Unchanged) -> NoRecord:
     if unchanged.key is UNSET and unchanged.key_b64 is UNSET:
         raise invalid("if.unchanged.key", "missing required field")
     key = given_bytes(unchanged.key, unchanged.key_b64, "if.unchanged.key")
-    return NoRecord.with_value(key or b"", unchanged.since)
+    excluded = NoRecord.with_value(key or b"", unchanged.since)
+    if (record := unchanged.record) is UNSET:
+        return excluded
+    if unchanged.since < 0:
+        raise invalid("if.unchanged.since", "expected the offset of the record, got -1")
+    return replace(excluded, record=RecordMark(record.timestamp, record.value_crc32))
 
 
 def _convert_no_match(no_match: NoMatch) -> NoRecord:
+    if no_match.after_index is UNSET:
+        if no_match.after is UNSET:
+            raise invalid("if.no_match.after", "missing required field (or use after_index)")
+        return NoRecord(_items_of(no_match), no_match.after)
+    if not (no_match.after is no_match.stream is UNSET):
+        raise invalid("if.no_match.after_index", "cannot be used with after or stream")
+    return NoRecord(_items_of(no_match), -1, after_index=no_match.after_index)
+
+
+def _items_of(no_match: NoMatch) -> AskedItems:
     index, eq = no_match.index, no_match.eq
     if no_match.any is not UNSET:
         if not (index is eq is no_match.type is UNSET):
             raise invalid("if.no_match.any", "index, eq and type belong in its terms")
         if any(None in (term.among, term.type) for item in no_match.any for term in item):
             raise invalid("if.no_match.any", "in and type must not be null in a condition")
-        return NoRecord(parse_items(no_match.any, "if.no_match.any"), no_match.after)
+        return parse_items(no_match.any, "if.no_match.any")
     if index is UNSET or eq is UNSET:
         missing = "index" if index is UNSET else "eq"
         raise invalid(f"if.no_match.{missing}", "missing required field (or use any)")
@@ -151,7 +188,7 @@ def _convert_no_match(no_match: NoMatch) -> NoRecord:
     values: list[tuple[bytes, TermType]] = [(term, no_match.type or "auto")]
     if no_match.type is UNSET and term.lstrip().startswith(b'"'):
         values.append((term, "text"))  # its quotes may belong to the text
-    return NoRecord([[RequestedTerm(index, values)]], no_match.after)
+    return [[RequestedTerm(index, values)]]
 
 
 def _as_list[T](given: T | list[T] | UnsetType) -> list[T]:

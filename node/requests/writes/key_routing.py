@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from cute_logger.common.partitioners import partition_of
 from cute_logger.common.partitions import stored_partition
+from cute_logger.replication.api.condition_places import precedes_other_partitions
 from cute_logger.replication.api.decoder import HEAVY
 from cute_logger.replication.errors import IdempotencyConflict, PartitionRequired, Refused
 from cute_logger.replication.model.types import (
@@ -57,9 +58,10 @@ _SEQUENCE: Final = (
     " an Idempotency-Key"
 )
 _CONDITION: Final = (
-    "a condition with an offset or a stream id belongs to one partition. Name the partition that it"
-    " is from; only a condition with -1 and no stream_id covers the topic"
+    "a condition's offset belongs to one partition. Give that as the condition's `stream`; in"
+    " Python, use Unchanged(record) or a query's condition"
 )
+_NEXT_OFFSET: Final = "an expected next offset belongs to one partition. Name it"
 _POSITION: Final = "a group's offsets and jobs belong to one partition. Name it"
 
 
@@ -100,7 +102,7 @@ async def route_append(replica: Replica, append: Append, timeout_s: float) -> Ap
 
 async def _route_by_keys(replica: Replica, append: Append, timeout_s: float) -> Append:
     topics, topic = replica.topics, append.stream
-    _check_routable(replica, append)
+    await _check_routable(replica, append)
     if append.keyless == append.count:
         return replace(append, routing=topics.routing(topic))
     routing = await topics.fix_partitioner(topic, timeout_s=timeout_s)
@@ -118,11 +120,15 @@ async def partition_numbers(replica: Replica, append: Append, routing: Routing) 
     return set(numbers)
 
 
-def _check_routable(replica: Replica, append: Append) -> None:
+async def _check_routable(replica: Replica, append: Append) -> None:
+    topics, topic = replica.topics, append.stream
     if append.producer is not None:
-        raise replica.topics.partition_required(append.stream, _SEQUENCE)
-    if append.if_offset is not None or not all(each.can_cover_topic for each in append.conditions):
-        raise replica.topics.partition_required(append.stream, _CONDITION)
+        raise topics.partition_required(topic, _SEQUENCE)
+    if append.if_offset is not None:
+        raise topics.partition_required(topic, _NEXT_OFFSET)
+    for condition in (each for each in append.conditions if each.needs_partition):
+        if not await precedes_other_partitions(replica.reads, topics.partitions(topic), condition):
+            raise topics.partition_required(topic, _CONDITION)
 
 
 def _numbers_of(rows: Sequence[Row], routing: Routing) -> list[int]:
@@ -185,7 +191,7 @@ async def _routings(
     }
     for at, append in routed.items():
         with _refused_as_append(at):
-            _check_routable(replica, append)
+            await _check_routable(replica, append)
     routings = {append.stream: topics.routing(append.stream) for append in routed.values()}
     for at, append in routed.items():
         if append.keyless < append.count and not routings[append.stream].is_ready:

@@ -48,3 +48,12 @@ def test_dcb_recorder_uses_the_first_partition(cluster: CuteCluster) -> None:
     with pytest.raises(IntegrityError):
         recorder.append([event], condition)
     assert [each.position for each in recorder.read(query, after=1, limit=5)] == [2]
+
+
+def test_tracking_key_in_another_partition_is_an_error(cluster: CuteCluster) -> None:
+    log = cluster.client()
+    log.create_stream("tracking", partitions=3)
+    recorder = CuteProcessRecorder(log, "events", "tracking")
+    log.produce("tracking@1", "9", key="app")
+    with pytest.raises(IntegrityError, match="tracking@1"):
+        recorder.insert_tracking(Tracking("app", 5))

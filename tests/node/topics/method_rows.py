@@ -235,7 +235,7 @@ METHODS: Table = {
         Row(
             call("produce", "NAME", "v", only_if=NoMatch("by-key", KEY, -1)),
             fails("condition_failed"),
-            rows.APPENDED_TO_FIRST,
+            fails("condition_failed", "partitioner=none"),
         ),
     ],
     "producer": [Row(call("producer", "NAME"), rows.SPLIT, rows.NOT_SPLIT)],

@@ -15,7 +15,6 @@ from cute_logger.client import (
     InvalidRequest,
     NoMatch,
     OffsetTrimmed,
-    PartitionRequired,
     TxAppend,
     Unchanged,
 )
@@ -113,8 +112,9 @@ async def test_condition_without_an_offset_covers_all_partitions(log, is_indexed
         await log.produce("s", "v", only_if=KINDS[0])
 
 
-async def test_name_of_a_partition_limits_a_condition_to_it(log) -> None:
+async def test_partitioner_none_limits_a_condition_to_the_named_partition(log) -> None:
     await create(log, partitions=3)
+    await log.alter_stream("s", {"partitioner": "none"})
     for name in "s@1", "s@2", "s@0":
         await log.produce(name, "v", key="k", only_if=Unchanged("k", -1))
     seen = await log.query("s@0", {"by-key": "k"})
@@ -127,9 +127,9 @@ async def test_id_of_one_condition_does_not_limit_another_to_one_partition(log) 
     await log.produce("s@2", "v", key="k")
     seen = await log.query("s@0", {"by-key": "k"})
     for condition in KINDS:
-        with pytest.raises(PartitionRequired):
+        with pytest.raises(ConditionFailed, match="s@2"):
             await log.produce("s", "v", only_if=[seen.condition, condition])
-        with pytest.raises(PartitionRequired):
+        with pytest.raises(ConditionFailed, match="s@2"):
             await log.transact([TxAppend("s", "v", only_if=[seen.condition, condition])])
     assert (await log.count("s")).total == 1
     await log.delete_stream("s")
@@ -155,6 +155,8 @@ async def test_partition_added_while_the_append_is_in_flight_is_checked(node, lo
 async def test_look_ups_in_partitions_are_bounded(log, monkeypatch) -> None:
     monkeypatch.setattr(conditions, "PARTITION_VALUES_MAX", 5)
     await create(log, partitions=3)
+    await log.produce("s", "v", only_if=KINDS)  # empty partitions need no look-up
+    await log.transact([TxAppend("s@1", "v"), TxAppend("s@2", "v")])
     with pytest.raises(InvalidRequest, match="all partitions of s"):
         await log.produce("s", "v", only_if=KINDS)
     await log.produce("s", "v", only_if=KINDS[:2])
