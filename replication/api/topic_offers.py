@@ -17,11 +17,11 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from ...common.partitions import topic_of
 from ...common.units import KiB, MiB
 from ...storage.batches.batch import Batch
+from ..engine.engine import Engine
 from ..errors import unknown_stream
 from ..model.partitions import partitions_of
 from ..state.commands import JobRun, OfferTopicJobs
 from ..state.jobs.queue import JobQueue
-from ..state.machine import StateMachine
 from ..state.stream import Stream
 from .reads import Reads
 from .writes import Writes
@@ -35,6 +35,8 @@ FIRST_READ_BYTES: Final = 4 * KiB
 """Size of a partition's first read in a merge. Each further one doubles, up to `READ_BYTES`."""
 MERGED_BYTES_MAX: Final = 2 * MiB
 """Stored size of the records at which a merge ends."""
+JOINING_MS: Final = 5_000
+"""Time after a group's first request in a partition in which it may be about to ask the others."""
 
 OfferRows: TypeAlias = list[tuple[int, int, int]]
 """The `records` of an offer."""
@@ -69,10 +71,9 @@ class _Cursor:
 class TopicOffers:
     """Proposes `OfferTopicJobs`, one at a time for each group and topic."""
 
-    def __init__(
-        self, machine: StateMachine, writes: Writes, reads: Reads, read_rows: ReadRows
-    ) -> None:
-        self._machine = machine
+    def __init__(self, engine: Engine, writes: Writes, reads: Reads, read_rows: ReadRows) -> None:
+        self._machine = engine.machine
+        self._clocks = engine.clocks
         self._writes = writes
         self._reads = reads
         self._read_rows = read_rows
@@ -100,30 +101,51 @@ class TopicOffers:
             count = await self._writes.call(command, timeout_s, body_bytes=size)
             return runs[:count]
 
-    def _worked_partitions(self, group: str, asked: Stream) -> list[Stream]:
+    def _worked_partitions(self, group: str, asked: Stream, names: list[str]) -> set[str]:
         """Return the partitions whose jobs the group's workers are expected to finish.
 
         Each group of a plain stream gets offsets in added partitions, even one that keeps to the
         first. So such an offset counts only if the group works some partition after the first.
         """
-        streams, groups = self._machine.streams, self._machine.groups
-        names = partitions_of(streams, topic_of(asked.name))
+        groups = self._machine.groups
         worked = {name for name in names if name == asked.name or groups.has_workers(group, name)}
         if worked.difference(names[:1]):
             worked.update(name for name in names if groups.is_unused(group, name))
-        return [streams[name] for name in names if name in worked]
+        return worked
+
+    def _is_joining(self, group: str, asked: Stream, worked: Iterable[str]) -> bool:
+        """Return whether the group may be about to ask more partitions of a topic that grew."""
+        groups = self._machine.groups
+        if topic_of(asked.name) not in self._machine.additions:
+            return False
+        if groups.jobs.find(group, asked.name) is None:
+            return True
+        since = groups.now(self._clocks.log_ms()) - JOINING_MS
+        queues = filter(None, (groups.jobs.find(group, name) for name in worked))
+        return any(queue.begun_at is not None and queue.begun_at > since for queue in queues)
+
+    def _cursors(self, group: str, asked: Stream) -> list[_Cursor]:
+        """Return a cursor for each partition whose unreached records the others must not pass."""
+        streams, groups = self._machine.streams, self._machine.groups
+        names = partitions_of(streams, topic_of(asked.name))
+        worked = self._worked_partitions(group, asked, names)
+        if len(worked) < len(names) and not self._is_joining(group, asked, worked):
+            names = [name for name in names if name in worked]
+        cursors = []
+        for name in names:
+            stream, queue = streams[name], groups.jobs.find(group, name)
+            room = AHEAD_MAX if name in worked else 0
+            if queue is not None:
+                room = groups.jobs.free_capacity(queue, self._machine.feature_level)
+                if room <= 0 and self._full.get(queue) == queue.read_to:
+                    return []
+            if (offset := groups.next_to_offer(group, stream)) < stream.next_offset:
+                cursors.append(_Cursor(stream, offset, stream.next_offset, room))
+        return cursors
 
     async def _merge(self, group: str, asked: Stream) -> list[JobRun]:
         """Return the next offsets to offer, in commit order, as runs without their records."""
-        groups, level = self._machine.groups, self._machine.feature_level
-        cursors = []
-        for stream in self._worked_partitions(group, asked):
-            queue = groups.jobs.find(group, stream.name)
-            room = AHEAD_MAX if queue is None else groups.jobs.free_capacity(queue, level)
-            if queue is not None and room <= 0 and self._full.get(queue) == queue.read_to:
-                return []
-            if (offset := groups.next_to_offer(group, stream)) < stream.next_offset:
-                cursors.append(_Cursor(stream, offset, stream.next_offset, room))
+        groups, cursors = self._machine.groups, self._cursors(group, asked)
         heap = [(await self._next_position(each), number) for number, each in enumerate(cursors)]
         heapify(heap)
         runs: list[JobRun] = []

@@ -83,6 +83,8 @@ class JobQueue:
         """Offset of the next record to enqueue; every earlier one is in `open` or finished."""
         self.open: dict[int, OpenJob] = {}
         """The open jobs by ascending offset."""
+        self.begun_at: int | None = None
+        """Time at which workers first asked for it. No checkpoint has it, so apply ignores it."""
         # The other fields are derived from `open`. The heaps may hold stale offsets too.
         self._total = total or JobTotal()
         self._free: list[int] = []

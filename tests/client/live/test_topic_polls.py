@@ -197,21 +197,24 @@ async def test_transaction_frees_the_next_job_of_its_key_without_a_listing(
     assert job.record.offset == 1
 
 
-async def test_batch_begins_before_it_has_joined_the_first_partition(log, monkeypatch) -> None:
-    join, has_job = topic_worker.TopicWorker._join, asyncio.Event()
+async def test_batch_takes_no_job_before_it_has_joined_all_partitions(
+    log, requests, monkeypatch
+) -> None:
+    join, done = topic_worker.TopicWorker._join, []
 
     async def slow_join(self, partition: str) -> None:
         if partition == "orders@0":
-            await has_job.wait()
+            await until_more(requests, "listing", 3)  # by the checks of `until_empty`
         await join(self, partition)
 
     monkeypatch.setattr(topic_worker.TopicWorker, "_join", slow_join)
-    await log.produce("orders@1", "job")
+    await log.produce("orders@0", "open", key="account")
+    await log.produce("orders@1", "close", key="account")
     async with log.work("orders", until_empty=True, **GROUP) as jobs:
         async for job in jobs:
             async with job:
-                has_job.set()
-    assert has_job.is_set()
+                done.append(job.record.value)
+    assert done == [b"open", b"close"]
     assert jobs.is_exhausted
 
 

@@ -269,11 +269,11 @@ async def test_last_attempt_is_kept_if_its_poll_ends_before_it_is_taken_ahead(no
     calls, is_reading = node.replica.jobs, asyncio.Event()
     read_ahead = calls._read_ahead
 
-    async def wait_at_the_second_time(dispatcher, work, stream):
+    async def wait_at_the_second_time(dispatcher, work, stream, timeout_s):
         if work.is_ahead:
             is_reading.set()
             await asyncio.Event().wait()
-        return await read_ahead(dispatcher, work, stream)
+        return await read_ahead(dispatcher, work, stream, timeout_s)
 
     with monkeypatch.context() as patch:
         patch.setattr(calls, "_read_ahead", wait_at_the_second_time)
