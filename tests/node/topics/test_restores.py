@@ -7,16 +7,18 @@ import json
 import pytest
 
 from cute_logger.client import Record
+from support.waiting import until
 
 pytestmark = pytest.mark.slow
 
 
 async def test_restore_keeps_partitions_groups_and_the_partitioner(log, shell, tmp_path) -> None:
     keys = [b"key-%d" % number for number in range(20)]
-    await log.create_stream("t", {"cleanup.policy": "compact"}, partitions=3)
+    await log.create_stream("t", partitions=3)
     for key in keys:
         await log.produce("t", "routed", key=key)
     await log.produce("t@0", [Record(b"misplaced", key) for key in keys])
+    await log.alter_stream("t", {"cleanup.policy": "compact"})
     await log.commit_offset("g", "t@0", 2)
     before = [(each.stream, each.key, each.value) for each in await log.read("t")]
     for line in f"backup create {tmp_path}/backups", "stream rm t --yes":
@@ -29,5 +31,9 @@ async def test_restore_keeps_partitions_groups_and_the_partitioner(log, shell, t
     records = await log.read("t", consistency="linearizable")
     assert sorted((each.stream, each.key, each.value) for each in records) == sorted(before)
     assert (await log.stream("t")).config["partitioner"] == "murmur2"
-    routed = await shell("produce t --key key-0 --tombstone")
-    assert (routed.code, "deleted values would return" in routed.stderr) == (1, True)
+
+    async def is_found_split() -> bool:
+        return (await log.cluster()).split_topics == {"t": "murmur2"}
+
+    await until(is_found_split)
+    assert (await shell("produce t --key key-0 --tombstone")).code == 0

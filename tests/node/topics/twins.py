@@ -83,13 +83,7 @@ class Twins:
         await self.log.alter_stream("topic", partitions=self.partitions)
 
     async def fail_over(self) -> None:
-        leader = next(node for node in self.nodes if node.replica.status.is_leader)
-        others = [node for node in self.nodes if node is not leader]
-        await leader.replica.stop()
-        leader.context.replica = None
-        await until(lambda: any(node.replica.status.is_leader for node in others))
-        await leader.recover()
-        await until(lambda: all(node.replica.status.ready for node in self.nodes))
+        await fail_over(self.nodes)
 
     async def move_to_history(self) -> None:
         """Copy both streams, and trim the same oldest commits from each."""
@@ -156,3 +150,13 @@ class Twins:
         text = "".join(json.dumps(line, default=bytes.decode) + "\n" for line in lines)
         for twin in self.both:
             await twin.cute("import NAME --ignore-order", text.encode())
+
+
+async def fail_over(nodes: list[Any]) -> None:
+    leader = next(node for node in nodes if node.replica.status.is_leader)
+    others = [node for node in nodes if node is not leader]
+    await leader.replica.stop()
+    leader.context.replica = None
+    await until(lambda: any(node.replica.status.is_leader for node in others))
+    await leader.recover()
+    await until(lambda: all(node.replica.status.ready for node in nodes))
