@@ -32,6 +32,7 @@ async def compact(leader, log: AsyncClient, name: str, fill: Fill = _fill) -> No
         is_clean = all(each.cleaned_until == each.next_offset for each in partitions)
         return is_clean and not machine.backlog.compactions
 
+    leader.replica._config.limits.compaction_period_s = 0.2
     await log.alter_stream(name, {"min.compaction.lag.ms": 0, "max.compaction.lag.ms": 100})
     await until(is_done, "the first pass")
     for number in range(len(partitions)):
