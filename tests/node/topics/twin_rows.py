@@ -250,6 +250,48 @@ async def group_that_crashes(twin: Twin, rng: Random) -> object:
     return before + after[repeated:]
 
 
+@row("work", "wait_for_jobs")
+async def workers(twin: Twin, rng: Random) -> object:
+    """Return each key's runs by two workers, which take their time and retry some jobs.
+
+    Their group starts after the first rounds, and then continues.
+    """
+    if (await twin.log.stream(twin.name)).records < 130:
+        return {}
+    group = f"{twin.name}-workers"
+    runs: dict[bytes, list[tuple]] = {}
+    running: set[bytes] = set()
+    overlaps: list[bytes] = []
+    failing_ms = rng.randrange(7)
+
+    async def loop(jobs: AsyncIterator[Any]) -> None:
+        async for job in jobs:
+            async with job:
+                record = job.record
+                if record.key in running:
+                    overlaps.append(record.key)
+                running.add(record.key)
+                await asyncio.sleep(rng.random() / 100)
+                running.discard(record.key)
+                runs.setdefault(record.key, []).append((*seen([record]), job.attempt))
+                if job.attempt == 1 and record.timestamp % 7 == failing_ms:
+                    job.retry(after=0.05)
+
+    async with (
+        twin.log.work(twin.name, group=group) as one,
+        twin.log.work(twin.name, group=group) as other,
+        asyncio.TaskGroup() as loops,
+    ):
+        for jobs in one, one, other:
+            loops.create_task(loop(jobs))
+        await twin.log.wait_for_jobs(twin.name, group, partition="all", timeout=600)
+        done = {key: [*own] for key, own in runs.items()}
+        one.stop()
+        other.stop()
+    assert not overlaps
+    return done
+
+
 @row("cute group commit")
 async def moved_group(twin: Twin, rng: Random) -> object:
     group = twin.new_group()
@@ -396,7 +438,6 @@ NOT_COMPARED = {
         PUT /v1/backup/restore, DELETE /v1/backup/restore,
         POST /v1/backup/restore/piece, POST /v1/backup/restore/publication""",
     "it returns the parts that `count` adds up": "GET /v1/streams/{stream}/counts",
-    "each partition has its own queue of jobs": "work, wait_for_jobs",
     "it handles signals, and so needs a process: see the tests of `cute tail`": "cute tail",
 }
 """The interfaces without a row, separated by commas, by the reason."""
