@@ -13,6 +13,7 @@ from cute_logger.common.partitioners import partition_of
 from cute_logger.replication.errors import IdempotencyConflict as ReplicaConflict
 from cute_logger.replication.model.types import Append
 from cute_logger.storage.batches.record import Record, encode_records
+from support.command import cute_here
 from support.waiting import until
 
 from .helpers import (
@@ -31,6 +32,7 @@ from .helpers import (
 )
 
 ONCE = {"Idempotency-Key": "once"}
+ROOT = "root-token-of-these-tests-0123456789"
 
 
 @pytest.fixture(params=["node", pytest.param("cluster", marks=pytest.mark.slow)])
@@ -211,3 +213,20 @@ async def test_cute_produce_looks_for_its_key_before_it_picks_a_partition(
     assert (first.code, again.code) == (0, 0)
     assert "different records" in other.stderr
     assert ends(node) == [0, 1, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cluster", [{"root_token": ROOT}], indirect=True)
+async def test_token_for_the_topic_is_enough(cluster) -> None:
+    leader, follower, _ = cluster
+    async with AsyncClient(leader.config.http_url, token=ROOT) as root:
+        await root.create_stream("orders", partitions=3)
+        token = await root.create_token("shop", "write", streams=["orders"], groups=[])
+    line = f"produce orders --value v --idempotency-key k --partitioner murmur2 --key {KEYS[1]}"
+    done = await cute_here(*line.split(), CUTE_SERVER=follower.config.http_url, CUTE_TOKEN=token)
+    assert done.code == 0, done.stderr
+    async with AsyncClient(follower.config.http_url, token=token) as log:
+        assert (await log.produce("orders", "v", key=KEYS[1], idempotency_key="k")).duplicate
+        with pytest.raises(IdempotencyConflict):
+            await log.produce("orders", "v", key=KEYS[2], idempotency_key="k")
+    assert ends(leader) == [0, 1, 0]
