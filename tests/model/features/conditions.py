@@ -49,12 +49,35 @@ def _some_offset(run: Run, partition: Partition) -> int:
     return run.random.choice([-1, last, run.random.randint(-1, last), max(-1, last - 4), beyond])
 
 
-def _outcomes(partition: Partition, after: int, conflicts: Conflict) -> set[bool]:
+def _outcomes(run: Run, partition: Partition, after: int, conflicts: Conflict) -> set[bool]:
     """Return the allowed outcomes of a condition: True for accepted, False for refused.
 
     Both are allowed if the outcome depends on records that may have been removed, or on a match
     that the manual does not specify.
     """
+    outcomes = _own_outcomes(partition, after, conflicts)
+    if partition.config.get("partitioner") == "none" or outcomes == {False}:
+        return outcomes
+    place = partition.entries[after] if after >= partition.first else None
+    is_exact = after < 0 or (place is not None and partition.is_certain(place))
+    for other in (each for each in run.model.topic(partition.topic) if each is not partition):
+        other.allow_removals()
+        if other.may_start:
+            outcomes.add(False)
+        for entry in other.entries[other.first :]:
+            if is_exact and place is not None and entry.write < place.write:
+                continue
+            verdict = conflicts(entry.row)
+            is_later = after < 0 or (place is not None and entry.write > place.write)
+            if verdict and is_later and other.is_certain(entry):
+                return {False}
+            if verdict is not False:
+                outcomes.add(False)
+    return outcomes
+
+
+def _own_outcomes(partition: Partition, after: int, conflicts: Conflict) -> set[bool]:
+    """Return the outcomes that the records of the condition's own partition allow."""
     partition.allow_removals()
     if not partition.start <= after + 1 <= partition.end:
         return {False}
@@ -120,7 +143,7 @@ async def append_if_unchanged(run: Run) -> None:
     key, since = run.random.choice(run.contents.keys), _some_offset(run, partition)
 
     def outcomes() -> set[bool]:
-        return _outcomes(partition, since, lambda row: row.key == key)
+        return _outcomes(run, partition, since, lambda row: row.key == key)
 
     await _attempt(run, partition, outcomes, only_if=Unchanged(key, since))
 
@@ -142,7 +165,9 @@ async def append_if_no_match(run: Run) -> None:
         condition = NoMatch.any(*items_of(query, partition), after=after)
 
     def outcomes() -> set[bool]:
-        return _outcomes(partition, after, lambda row: matches(run.model, partition, query, row))
+        return _outcomes(
+            run, partition, after, lambda row: matches(run.model, partition, query, row)
+        )
 
     await _attempt(run, partition, outcomes, only_if=condition)
 
@@ -180,6 +205,6 @@ async def decide_then_append(run: Run) -> None:
 
         def outcomes() -> set[bool]:
             after = seen.high_watermark - 1
-            return _outcomes(read, after, lambda row: matches(run.model, read, query, row))
+            return _outcomes(run, read, after, lambda row: matches(run.model, read, query, row))
 
         await _attempt(run, partition, outcomes, only_if=seen.condition)

@@ -66,6 +66,12 @@ async def append_by_key(run: Run) -> None:
         raise Difference("a topic accepted an offset")
     receipt = await run.log.produce(topic, free.record(), only_if=Unchanged(free.key, -1))
     run.model.acknowledge(home(free), [free], receipt)
+    unchanged = Unchanged(await run.log.get(topic, taken.key))
+    receipt = await run.log.produce(topic, taken.record(), only_if=unchanged)
+    run.model.acknowledge(home(taken), [taken], receipt)
+    with suppress(ConditionFailed):
+        await run.log.produce(topic, taken.record(), only_if=unchanged)
+        raise Difference("a record counted as unchanged after a later one")
     if run.random.random() < 0.5:
         await delete(run, topic)
 
