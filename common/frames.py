@@ -119,7 +119,7 @@ class AppendHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     idempotency_key: str | UnsetType = UNSET
     calls: Annotated[int, Meta(ge=1, le=APPENDS_MAX)] | UnsetType = UNSET
     """Number of the client's calls that share the batch, for quotas and metrics."""
-    if_route: Annotated[str, Meta(max_length=256)] | UnsetType = UNSET
+    if_route: Annotated[str, Meta(min_length=1, max_length=256)] | UnsetType = UNSET
     """The `route_id` that the partition's topic must still have."""
 
 

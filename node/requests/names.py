@@ -61,6 +61,12 @@ class StreamName(NamedTuple):
     def is_first_partition(self) -> bool:
         return not self.is_bare and is_bare(self.stored)
 
+    def checked_route(self, route_id: str) -> str:
+        """Return the `if_route` of an append by this name. Raises Problem `invalid_request`."""
+        if self.reaches_topic:
+            raise invalid("if_route", f"expected the name of a partition, got {self.stored}")
+        return route_id
+
     def __str__(self) -> str:
         return public_name(self.stored) if self.is_first_partition else self.stored
 

@@ -41,8 +41,8 @@ TABLE: Final[Mapping[str, Row]] = {
         400,
         "The call needs a partition's name",
         "`stream` is a topic, and the call cannot cover all of it. Name one of its `partitions`,"
-        " or use the call that `detail` names.",
-        ("stream", "partitions"),
+        " or use the call that `detail` names. With a `reason`, `if_route` is outdated.",
+        ("stream", "partitions", "reason"),
     ),
     "misplaced_key": Row(
         400,

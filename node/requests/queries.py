@@ -118,6 +118,9 @@ class AppendQuery(WriteQuery, frozen=True, kw_only=True):
     """The offset that a packed batch's first record must get. Other bodies have a field `if`."""
     condition: str | UnsetType = msgspec.field(name="if", default=UNSET)
     """A packed batch's other conditions, as the JSON of the field `if` in other bodies."""
+    if_route: Annotated[str, Meta(min_length=1, max_length=256)] | UnsetType = UNSET
+    """The `route_id` of the topic's partitioner by which the client has chosen this partition. If
+    the topic has another by now, the append is refused as `partition_required`, with a `reason`."""
     create: Literal[0, 1] = 0
     """If 1, create the stream with default settings if it does not exist."""
     key_field: str | UnsetType = UNSET

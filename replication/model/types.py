@@ -109,8 +109,8 @@ UNROUTED: Final = Routing(1, None, is_ready=True)
 """The routing of a stream with one partition."""
 
 
-def is_routed(routing: Routing | None) -> TypeGuard[Routing]:
-    """Return whether the partition of an append with `routing` depends on its topic."""
+def is_routed[R: Routing | str](routing: R | None) -> TypeGuard[R]:
+    """Return whether the partition of an append with this routing or route depends on its topic."""
     return routing is not None and routing != TO_FIRST
 
 
@@ -142,6 +142,8 @@ class Append(msgspec.Struct, frozen=True):
 
     The append is refused if its topic has another one by then. Its conditions cover the topic.
     """
+    route_id: str | None = None
+    """Id of the route by which the client has chosen `stream`, which its topic must still have."""
 
 
 class Receipt(msgspec.Struct, frozen=True, gc=False):

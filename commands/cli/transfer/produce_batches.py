@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import zlib
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ....client.aio.concurrency import cancel_tasks
+from ....client.errors import CuteError
 from ....client.internal import stop_at_first_failure
 from ....client.transport.routes import Route, is_outdated_route
 from ....common.units import count_text
@@ -348,7 +350,8 @@ class BatchedRun:
 
     async def _flush_producers(self) -> None:
         for producer in self._producers.values():
-            await producer.flush()
+            with suppress(CuteError):  # the totals get it from its future
+                await producer.flush()
         self._unflushed_bytes = 0
         self._has_failed.clear()
         self._tally.collect()

@@ -58,6 +58,8 @@ class _Envelope(msgspec.Struct, forbid_unknown_fields=True):
 
 async def append_plain(request: Request, query: AppendQuery, kind: str) -> web.StreamResponse:
     """Append a record for each line or element of a body whose media type is `kind`."""
+    if query.if_route is not UNSET:
+        raise invalid("if_route", "requires a body with `records`, or a packed batch")
     stream = request.match_info["stream"]
     batches = (await pack(request, stream, partial(convert, kind, query))).batches
     if len(batches) == 1 and request.context.live_replica().status.is_leader:

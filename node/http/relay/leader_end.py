@@ -215,6 +215,7 @@ class RelayConnection(BinaryConnection):
             parse_conditions(UNSET if append.condition is None else append.condition),
             None if append.key is None else checked_key(append.key, "Idempotency-Key"),
             name.routing,
+            None if append.if_route is None else name.checked_route(append.if_route),
         )
         producer = producer_of_batch(sent.raw)
         self._appends.add(

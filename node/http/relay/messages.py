@@ -65,6 +65,7 @@ class RelayedAppend(msgspec.Struct, array_like=True, tag=1, gc=False):
     """The append's number on its link."""
     calls: Annotated[int, Meta(ge=1, le=APPENDS_MAX)] = 1
     """Number of the client's calls that share the batch."""
+    if_route: str | None = None
 
 
 class Departure(msgspec.Struct, array_like=True, tag=2, gc=False):

@@ -60,11 +60,11 @@ async def test_records_without_keys_name_the_first_partition(client, shell) -> N
     assert "partitioner" not in (await client.stream("t")).config
 
 
-async def test_keys_follow_added_partitions(client, monkeypatch) -> None:
-    monkeypatch.setattr(keys, "REFRESH_S", 0)
+async def test_keys_follow_added_partitions(client) -> None:
     router = keys.KeyRouter(client, "t", has_keys=True)
     assert [*(await router.route()).partitions] == NAMES
     await client.alter_stream("t", partitions=4)
+    router.discard()
     assert [*(await router.route()).partitions] == [*NAMES, "t@3"]
 
 
