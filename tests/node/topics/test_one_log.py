@@ -2,7 +2,8 @@
 
 Both get the same random writes, whose timestamps do not follow the commits. The topic grows, gets
 keys by two hashes and from imports, and so has each key in several partitions. Leaders fail and
-consumers crash. At the end, the oldest records are only in history.
+consumers crash. Conditions from earlier reads hold on both, or on neither. At the end, the oldest
+records are only in history.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from . import twin_rows
 from .command_rows import COMMANDS
 from .method_rows import METHODS
 from .route_rows import ROUTES
+from .twin_decisions import Decisions
 from .twin_rows import NOT_COMPARED, ROWS, Row
 from .twins import Twin, Twins
 
@@ -64,14 +66,17 @@ async def test_topic_equals_plain_stream(cluster, tmp_path, seed: int) -> None:
     async with AsyncClient(urls) as log:
         twins = Twins(log, cluster, tmp_path / "history", seed)
         await twins.create()
+        decisions = Decisions(twins)
         for number in range(ROUNDS):
             for _ in range(WRITES_PER_ROUND * (1 if number else 3)):
                 await twins.write()
+                await decisions.step()
             if number % 2:
                 await twins.fail_over()
             results += await compare(ALL_ROWS, *twins.both, twins.rng)
             await twins.grow()
         assert sorted(results) == sorted(row.__name__ for row in ALL_ROWS), "a row shows nothing"
+        assert min(decisions.outcomes[True], decisions.outcomes[False]) >= 5
         await twins.move_to_history()
     async with AsyncHistoryClient(tmp_path / "history", urls, strict=True) as replay:
         replays = [replace(twin, log=replay) for twin in twins.both]
