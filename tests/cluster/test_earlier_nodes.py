@@ -11,7 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger import Client, ConditionFailed, InvalidRequest, NoMatch, Record, TxAppend, TxCommit
+from cute_logger import (
+    Client,
+    ConditionFailed,
+    InvalidRequest,
+    NoMatch,
+    PartitionRequired,
+    Record,
+    TxAppend,
+    TxCommit,
+    Unchanged,
+)
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import command_of
 from support.command import cute_here
@@ -47,6 +57,19 @@ def test_table_is_refused_with_the_level(log: Client) -> None:
     log.create_stream("t")
     with pytest.raises(InvalidRequest, match="feature level 11"), log.table("t"):
         pass
+
+
+def test_condition_with_a_record_is_refused_with_the_level(log: Client) -> None:
+    log.create_stream("t", partitions=2)
+    log.create_index("t", "by-key", "key")
+    log.produce("t", "v", key="k", only_if=log.query("t", {"by-key": "k"}).condition)
+    unchanged = Unchanged(log.get("t", "k"))
+    with pytest.raises(InvalidRequest, match="feature level 11"):
+        log.produce("t", "v", key="k", only_if=unchanged)
+    with pytest.raises(InvalidRequest, match="feature level 11"):
+        log.transact([TxAppend("t", "v", only_if=unchanged)])
+    with pytest.raises(PartitionRequired):
+        log.produce("t", "v", key="k", only_if=log.query("t", {"by-key": "k"}).condition)
 
 
 async def test_current_values_of_a_trimmed_topic_are_read(log: Client, url: str) -> None:
