@@ -74,6 +74,8 @@ LOADS = {
     "topic-consumers": Load(
         "benchmarks.loads.partitions", "--counts 4 --records 4000 --singles 400 --live 20"
     ),
+    "topic-conditions": Load("benchmarks.loads.topic_writes", "--counts 4 --keys 200 --calls 16"),
+    "topic-jobs": Load("benchmarks.loads.topic_writes", "--counts 4 --jobs 200"),
     "logs": Load("benchmarks.loads.logs", "--lines 10000 --rounds 1 --mib 12"),
     "ship": Load(
         "benchmarks.loads.ship", "--lines 20000 --rounds 1 --mib 4 --seconds 5 --deleted 200"
