@@ -8,7 +8,7 @@ export const CHOICES = {
   "compression.type": ["none", "zstd", "lz4", "gzip", "snappy", "uncompressed"],
   "durability": ["quorum"],
   "immutable": ["false", "true"],
-  "partitioner": ["unset", "murmur2", "crc32", "fnv1a"],
+  "partitioner": ["unset", "murmur2", "crc32", "fnv1a", "none"],
 };
 
 /** Whether an immutable stream refuses to change this setting. */
