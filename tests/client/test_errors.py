@@ -11,7 +11,7 @@ def test_every_api_refusal_code_has_an_error_class() -> None:
     codes = """invalid_request unauthenticated forbidden unknown_stream unknown_key unknown_index
         unknown_group unknown_idempotency_key stream_exists idempotency_conflict
         out_of_order_sequence producer_fenced producer_expired lease_lost membership_conflict
-        stream_replaced session_lost transaction_undone partition_required
+        stream_replaced session_lost transaction_undone partition_required misplaced_key
         offset_trimmed condition_failed record_too_large batch_too_large beyond_high_watermark
         limit_reached throttled no_leader not_ready not_caught_up too_stale shutting_down
         disk_full"""

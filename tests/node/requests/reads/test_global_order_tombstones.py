@@ -13,11 +13,16 @@ import pytest
 from cute_logger.client import AsyncClient, Gap, InvalidRequest, LogPage, Record
 from cute_logger.client.global_order.options import LogOptions
 from cute_logger.client.global_order.pages import LogPages
+from cute_logger.common.partitioners import partition_of
+from cute_logger.common.partitions import public_name
 
 from .test_global_order import COMPACTED, log, node, page  # noqa: F401
 
 PARTITIONS = 3
-FILLER = b"filler"
+FILLERS = {
+    f"t@{partition_of(key, PARTITIONS)}": key for key in (b"filler%d" % n for n in range(20))
+}
+"""A key for each partition."""
 FIRST = LogOptions("t", limit=1, needs_tombstones=True)
 
 
@@ -46,14 +51,19 @@ async def compact(node: Any, log: AsyncClient, *, keeps_tombstones: bool = False
     await node.until(is_done)
     if not keeps_tombstones:
         for name in {each.stream for each in await log.read_log("t") if each.value is None}:
-            await log.produce(name, "x", key=FILLER)
+            await log.produce(name, "x", key=FILLERS[public_name(name)])
         await node.until(is_done)
     await log.alter_stream("t", {"min.compaction.lag.ms": "1d"})
     assert any(each.value is None for each in await log.read_log("t")) == keeps_tombstones
 
 
 def keys(*found: LogPage) -> list[bytes | None]:
-    return [record.key for each in found for record in each.records if record.key != FILLER]
+    return [
+        record.key
+        for each in found
+        for record in each.records
+        if record.key not in FILLERS.values()
+    ]
 
 
 def pages(log: AsyncClient, options: LogOptions) -> AsyncGenerator[LogPage]:
