@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 from ..common.partitioners import PARTITIONERS
 from ..common.units import GiB, KiB, MiB
 from ..replication.model.types import StreamConfig
-from ..replication.state.key_marks import KEY_MARKS
+from ..replication.state.key_marks import without_marks
 from ..replication.state.settings import (
     DELETE_IDLE,
     FREE_KEYS,
@@ -84,10 +84,8 @@ def with_defaults(kept: StreamConfig) -> dict[str, int | str | bool]:
 
     System streams lack settings, and so do streams that are older than a setting.
     """
-    config = {**{name: setting.default for name, setting in STREAM_SETTINGS.items()}, **kept}
-    for mark in KEY_MARKS:
-        config.pop(mark, None)
-    return config
+    defaults = {name: setting.default for name, setting in STREAM_SETTINGS.items()}
+    return defaults | without_marks(kept)
 
 
 def whole_stream_config(kept: StreamConfig) -> StreamConfig:

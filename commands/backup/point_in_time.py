@@ -20,6 +20,7 @@ from cute_logger.replication.engine.recovery.startup import Recovered
 from cute_logger.replication.state.groups import GroupTable
 from cute_logger.replication.state.jobs import JobRows
 from cute_logger.replication.state.jobs.letter_marks import LetterMarks
+from cute_logger.replication.state.key_marks import without_marks
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.roll_forward import RollForward
 from cute_logger.replication.state.sections import GroupRows, KeyRows
@@ -322,8 +323,8 @@ class BackupRollForward(RestorePlan):
         altered = {
             new.name
             for old, new in both
-            if old.config != new.config
-            or (new.name not in self.backup.streams and new.first_config not in (None, new.config))
+            if without_marks(old.config) != (settings := without_marks(new.config))
+            or (new.name not in self.backup.streams and new.first_config not in (None, settings))
         }
         return Differences(
             _user_stream_names(extended),

@@ -26,7 +26,7 @@ FITTING_KEYS: Final = "partitioner.checked"
 """The hash and the number of partitions that a compacted topic's keys fitted when it first routed
 one below feature level 11. Any key may have been appended since.
 """
-KEY_MARKS: Final = (ROUTED_KEYS, KEY_STAGE, FITTING_KEYS)
+_KEY_MARKS: Final = (ROUTED_KEYS, KEY_STAGE, FITTING_KEYS)
 
 
 class KeyStage(StrEnum):
@@ -46,6 +46,10 @@ def routed_by(config: StreamConfig) -> str | None:
     """Return the hash by which a topic has routed a key; None if it has routed none."""
     mark = config.get(ROUTED_KEYS) or config.get(FITTING_KEYS)
     return None if mark is None else str(mark).partition("/")[0]
+
+
+def without_marks(config: StreamConfig) -> dict[str, int | str | bool]:
+    return {name: value for name, value in config.items() if name not in _KEY_MARKS}
 
 
 def stage_mark(stage: KeyStage, partitions: int) -> dict[str, str]:

@@ -15,6 +15,7 @@ from ..model.partitions import partitions_of
 from .commands import AddPartitions, AppendBatch, CreateStream, encode_commands
 from .handlers.streams import extend_topic
 from .idempotency_keys import AppendRecord, body_digest, kafka_digest
+from .key_marks import routed_by
 from .machine import StateMachine
 from .sections import KeyRows
 
@@ -109,7 +110,17 @@ class RollForward:
         """Remember the appended batches' keys, and make the newest entry the last applied one."""
         self._remember_keys()
         self._copy_additions()
+        self._reset_key_marks()
         self._machine.applied_index, self._machine.applied_term = self._last
+
+    def _reset_key_marks(self) -> None:
+        """Have the keys of the extended topics checked again: no guard has seen the new ones."""
+        streams, later = self._machine.streams, self._later.streams
+        has_marks = self._machine.feature_level >= levels.ONE_LOG
+        for topic in {topic_of(name) for name in self.extended} if has_marks else ():
+            routed = routed_by(later[topic].config) if topic in later else None
+            for name in partitions_of(streams, topic):
+                streams[name].reset_key_marks(routed)
 
     def _copy_additions(self) -> None:
         """Take from `later` which appends precede new partitions; the order here does not tell."""

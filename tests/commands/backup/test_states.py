@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from cute_logger.client import MisplacedKey
 from cute_logger.commands.backup import batches, catalog, create
 from cute_logger.commands.backup.location import Folder
 from cute_logger.replication.state import roll_forward
@@ -18,6 +19,7 @@ from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.errors import Damaged, IncompleteBatch
 from cute_logger.storage.folder import checkpoint
 from support.data_folders import flip
+from support.waiting import until
 
 from .test_archive import Site, open_site, site  # noqa: F401
 
@@ -133,6 +135,26 @@ async def test_backups_and_roll_forward_keep_retries_across_added_partitions(sit
             produce = partial(restored.client.produce, "prices@1", key="k")
             assert (await produce("a", idempotency_key="before")).duplicate
             assert not (await produce("b", idempotency_key="after")).duplicate
+
+
+async def test_keys_of_a_rolled_forward_topic_are_checked_again(site: Site) -> None:
+    log = site.client
+    await log.create_stream("prices", {"cleanup.policy": "compact"}, partitions=2)
+    home = (await log.produce("prices", "a", key="k")).stream
+    other = "prices@1" if home == "prices@0" else "prices@0"
+    with pytest.raises(MisplacedKey):  # the check has ended, or a tombstone would be throttled
+        await log.produce(other, None, key="k")
+    await site.cute("create")
+    await log.alter_stream("prices", {"partitioner": "none"})
+    for value in "bc":
+        await log.produce(other, value, key="k")
+    await site.cute("create")
+    async with site.restored(f"--until={other}:1", "--no-archive") as restored:
+
+        async def is_found_split() -> bool:
+            return "prices" in (await restored.client.cluster()).split_topics
+
+        await until(is_found_split)
 
 
 async def test_large_checkpoint_is_reused_only_if_intact(

@@ -190,7 +190,12 @@ async def preview_settings(run: Run) -> None:
 
 @operation(is_retried=True)
 async def produce_and_delete_by_key(run: Run) -> None:
-    topic = (await run.partition(lambda each: each.retention("ms") < 0)).topic
+    def may_route(each: Partition) -> bool:
+        """A compacted topic would then refuse the keys that other operations place."""
+        is_placed = each.compacts or each.config.get("partitioner") == "none"
+        return each.retention("ms") < 0 and not (each.in_topic and is_placed)
+
+    topic = (await run.partition(may_route)).topic
     key = f"shell-{run.random.randrange(4)}"
     try:
         name = await run.log.partition(topic, key, after=await run.applied_index())

@@ -100,6 +100,8 @@ def check_current(partitions: list[Partition], found: Mapping[bytes | None, Entr
 def may_be_in_doubt(partitions: list[Partition], holder: Partition, key: bytes) -> bool:
     """Return whether the key may belong to another partition, which may have lost records."""
     setting = holder.config.get("partitioner")
+    if setting == "none":
+        return False
     hashes = [setting] if setting else PARTITIONERS
     owners = (partitions[partition_of(key, len(partitions), each)] for each in hashes)
     return any(each is not holder and max(each.start, each.may_start) for each in owners)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import aclosing, suppress
 
-from cute_logger.client import ConditionFailed, PartitionRequired, TxAppend, Unchanged
+from cute_logger.client import ConditionFailed, MisplacedKey, PartitionRequired, TxAppend, Unchanged
 from cute_logger.common.partitioners import PARTITIONERS, partition_of
 
 from ..compare import View, reader
@@ -74,6 +74,23 @@ async def append_by_key(run: Run) -> None:
         raise Difference("a record counted as unchanged after a later one")
     if run.random.random() < 0.5:
         await delete(run, topic)
+
+
+@operation(weight=0.5, is_retried=True)
+async def misplace_a_key(run: Run) -> None:
+    """A compacted topic that has routed a key refuses it elsewhere, until programs place keys."""
+    topic = f"placed-{len(run.steps)}"
+    await run.create(topic, {"segment.bytes": 16_384, "cleanup.policy": "compact"}, 3)
+    content, partitions = Content(b"c%d" % run.random.randrange(9), b"x"), run.model.topic(topic)
+    home = partitions[partition_of(content.key, 3)]
+    other = run.random.choice([each for each in partitions if each is not home])
+    run.model.acknowledge(home, [content], await run.log.produce(topic, content.record()))
+    with suppress(MisplacedKey):
+        await run.append(other, [content])
+        raise Difference(f"{other.name} accepted a key of {home.name}")
+    await run.log.alter_stream(topic, {"partitioner": "none"})
+    await run.append(other, [content])
+    await delete(run, topic)
 
 
 @reader

@@ -82,6 +82,8 @@ async def delete(run: Run, topic: str) -> None:
 @operation(weight=2, is_retried=True)
 async def alter_stream(run: Run) -> None:
     partition, changes = await run.partition(_is_mutable), _settings(run.random)
+    if partition.in_topic and "compact" in changes.get("cleanup.policy", ""):
+        changes["partitioner"] = "none"  # it may have routed, but other operations place keys
     run.note(str(changes))
     await run.log.alter_stream(partition.topic, changes)
     for each in run.model.topic(partition.topic):

@@ -48,7 +48,9 @@ async def test_key_chooses_its_partition_in_a_compacted_topic(url, log, visit, p
     await append(tab, new)
     await tab.get_by_text(f"Appended to {topic}@1 at offset 0.").wait_for()
 
+    await log.alter_stream(topic, {"cleanup.policy": "delete"})
     await log.produce(f"{topic}@3", [Record("old", misplaced), Record(None, deleted)])
+    await log.alter_stream(topic, COMPACTED)
     for offset, key in enumerate([misplaced, deleted], 2):
         await tab.get_by_role("button", name="Append a record").click()
         await append(tab, key)
