@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mappi
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import click
@@ -29,13 +30,15 @@ from ...history.catalog import COMMITS, Catalog, Commit, HistoryError, MissingFi
 from ...platforms.paths import with_slashes
 from ..history import require_extra
 from ..shared.storage_errors import report_errors
-from .importing import ImportRun, describe_partitions
+from .importing import ImportRun
+from .placement import describe_partitions
 
 if TYPE_CHECKING:
     from ...history.selection import Selection, Wanted
     from .newer_keys import NewerKeys
 
 _STREAM_FOLDER = re.compile(r"(?:(.*)/)?stream=([^/]+)/*")
+_FILE_NAME = re.compile(r"([0-9]+)-[0-9]+-[0-9]{20}\.")
 
 _Batch: TypeAlias = tuple[str | None, list[Record]]
 """Records with the name of their partition, if that is known."""
@@ -97,6 +100,10 @@ async def import_history(
                 newer = await _keep_newer(stack, importing, client, stream, chains, wanted, lost)
             is_again = lost is not None and lost.is_again
             batches = _read_chosen(importing, chosen, wanted, newer, is_again=is_again)
+            if lost is not None and _source_of(chains) == topic_of(stream):
+                importing.placement.lost_partition_count = len(chains)
+            elif _by_partition(chains).keys() == {0}:  # a plain stream names no partition
+                batches = ((None, records) async for _, records in batches)
             needs_merge = len({each.catalog.name for each in chosen}) > 1
         if needs_merge:
             await _import_merged(importing, batches, wanted)
@@ -149,8 +156,7 @@ async def _read_file(path: str, wanted: Wanted) -> _Input:
     rest = read()
     first = await asyncio.to_thread(next, rest, None)
     has_partitions = first is not None and first[0] is not None
-    named = re.match(r"([0-9]+)-[0-9]+-[0-9]{20}\.", os.path.basename(path))
-    source = partition_name("", int(named[1])) if named else None
+    source = await asyncio.to_thread(_partition_of_file, Path(path))
 
     async def batches() -> AsyncIterator[_Batch]:
         batch = first
@@ -160,6 +166,14 @@ async def _read_file(path: str, wanted: Wanted) -> _Input:
             batch = await asyncio.to_thread(next, rest, None)
 
     return _Input(batches(), needs_merge=has_partitions)
+
+
+def _partition_of_file(path: Path) -> str | None:
+    """Return the partition in the name of one of history's files, unless it is a plain stream's."""
+    if not (named := _FILE_NAME.match(path.name)):
+        return None
+    others = path.absolute().parent.parent.glob("date=*/[1-9]*.parquet")
+    return partition_name("", int(named[1])) if int(named[1]) or any(others) else None
 
 
 def _read_chains(url: str, stream: str, wanted: Wanted) -> _Chains:

@@ -35,9 +35,11 @@ from ..shared.connect import (
 from ..shared.key_options import partitioner_option
 from ..shared.option_types import LocalPath, PositionType
 from ..shared.output import print_json, progress
+from .exported_lines import InvalidKcatMessage, InvalidRecord
 from .from_history import LostOptions, import_history, is_history_location
-from .importing import ImportRun, InvalidKcatMessage, InvalidRecord, require_empty
+from .importing import ImportRun
 from .lines import open_input, read_lines, suggested_command
+from .placement import require_empty
 from .rows import check_format_options, format_options, open_rows
 
 _EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
@@ -98,7 +100,7 @@ def _parse_source(ctx: click.Context, param: click.Parameter, value: str) -> str
     "is_by_key",
     "--by-key",
     is_flag=True,
-    help="Send each record to its key's partition, by the topic's setting partitioner.",
+    help="Send each record to its key's partition, even if its line names another.",
 )
 @partitioner_option
 @click.option(
@@ -181,11 +183,13 @@ async def import_(
     stream gets them again, except with --lost. The exit code is also 1 if the key of a skipped
     record has changed since, in a compacted stream or if the whole input was skipped.
 
-    A line that names a partition goes to the partition of STREAM with the same number, and any
-    other to the first; on a compacted topic, that is refused if the line has a key. With --by-key,
-    a line with a key goes to that key's partition. STREAM must then be empty and have no other
-    writer, and an interrupted import cannot be resumed. It fails if STREAM has no partitioner yet
-    and the input's keys fit another one than murmur2.
+    In a topic, a line goes to the partition whose number it names. If it names none, it goes to its
+    key's partition, or without a key to the first. In a compacted topic that has a partitioner,
+    every key goes to its partition; without one, the import is refused if it would split keys.
+
+    With --by-key, every key goes to its partition in any topic. STREAM must then be empty and have
+    no other writer, and an interrupted import cannot be resumed. It fails if STREAM has no
+    partitioner yet and the input's keys fit another one than murmur2.
 
     FILE can also be the output of `kcat -J`; or a location of `cute history`, its folder
     stream=NAME, or one local Parquet file with its columns.

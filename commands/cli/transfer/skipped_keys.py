@@ -7,7 +7,7 @@ other writers of its keys has done its job.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -16,7 +16,7 @@ from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.record import Record
 from cute_logger.common.partitions import public_name
 
-from ..reading.gaps import pages_skipping_gaps
+from ..reading.gaps import page_reader
 
 if TYPE_CHECKING:
     import sqlite3
@@ -37,6 +37,7 @@ class SkippedKeys:
         self._database: sqlite3.Connection | None = None
         self._starts: dict[str, int] = {}
         """The lowest offset of a skipped record, by the stored name of its partition."""
+        self._whole_topic: str | None = None
         self._is_table = False
         self._has_appended = False
 
@@ -74,6 +75,10 @@ class SkippedKeys:
             ),
         )
 
+    def compare_whole_topic(self, topic: str) -> None:
+        """Look for the keys in all partitions, because their route has changed."""
+        self._whole_topic = topic
+
     def discard(self, records: Sequence[Record]) -> None:
         """Forget the keys of records that this import has appended."""
         self._has_appended = True
@@ -85,20 +90,26 @@ class SkippedKeys:
         """Return the number of keys whose newest record differs from the input's last one."""
         if self._database is None or not self._is_relevant:
             return 0
-        for partition, start in self._starts.items():
-            pages = pages_skipping_gaps(
-                self._client.read_pages,
-                public_name(partition),
-                start,
-                consistency="linearizable",
+        async for partition, records in self._later_records():
+            self._database.executemany(
+                "UPDATE skipped SET is_changed = content != ?"
+                " WHERE key = ? AND partition = coalesce(?, partition)",
+                ((_content(each), each.key, partition) for each in records),
             )
-            async for page in pages:
-                self._database.executemany(
-                    "UPDATE skipped SET is_changed = content != ? WHERE key = ? AND partition = ?",
-                    ((_content(each), each.key, partition) for each in page.records),
-                )
         (count,) = self._database.execute("SELECT total(is_changed) FROM skipped").fetchone()
         return int(count)
+
+    async def _later_records(self) -> AsyncIterator[tuple[str | None, Sequence[Record]]]:
+        """Yield the records from the skipped ones on, with their partition if only that counts."""
+        is_topic = self._whole_topic is not None
+        read = page_reader(self._client, is_topic=is_topic, skips_gaps=True)
+        if self._whole_topic is not None:
+            async for page in read(self._whole_topic, consistency="linearizable"):
+                yield None, page.records
+            return
+        for partition, start in self._starts.items():
+            async for page in read(public_name(partition), start, consistency="linearizable"):
+                yield partition, page.records
 
     async def restore_changed(self) -> None:
         """Append the input's records for the keys that `count_changed` has counted."""

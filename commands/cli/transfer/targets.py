@@ -9,13 +9,18 @@ import click
 import xxhash
 
 from cute_logger.client.async_client import AsyncClient
-from cute_logger.client.errors import ConditionFailed, IdempotencyConflict, UnknownIdempotencyKey
+from cute_logger.client.errors import (
+    ConditionFailed,
+    IdempotencyConflict,
+    OffsetTrimmed,
+    UnknownIdempotencyKey,
+)
 from cute_logger.client.internal import default_timeout_s
 from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.models.streams import Receipt
 from cute_logger.client.record import Record
 from cute_logger.client.transport.calls.transfer_size import TransferSize
-from cute_logger.common.partitions import public_name, stored_name
+from cute_logger.common.partitions import public_name, stored_name, topic_of
 
 from ...admin.state_streams import is_compacted
 from ..shared.output import Counter
@@ -35,10 +40,25 @@ _INDEX_FIELD = re.compile(rb'\A(\{"stream": "[^"]*"), "index": [0-9]+')
 class CannotResume(click.ClickException):
     """An earlier import had some of the input's records, but which ones is unknown."""
 
+
+class OtherInput(CannotResume):
+    """An earlier import had some of the input's lines, among others or in another order."""
+
     def __init__(self, stream: str) -> None:
         super().__init__(
             f"an earlier import into {stream} had some of these records, among others or in another"
             " order, and cannot be resumed with this input. Use its own input, or a new stream"
+        )
+
+
+class PlacedOtherwise(CannotResume):
+    """An earlier import has put some of the input's records into other partitions."""
+
+    def __init__(self, topic: str) -> None:
+        super().__init__(
+            f"an earlier import into {topic} has put some of these records into other partitions"
+            " than they get now, and cannot be resumed. Import into a new topic; or, if it has used"
+            f" only the first partition, continue it with the name {public_name(topic)}"
         )
 
 
@@ -78,6 +98,8 @@ class Target:
         self._part_size = TransferSize(BATCH_BYTES, default_timeout_s(client))
         self._has_appended = False
         """True once this run is past the records of earlier ones."""
+        self._is_new = False
+        """True if `continues_with` has found that no earlier import had the buffered lines."""
         self._lines = xxhash.xxh3_128()
         self._keys: list[str] = []
         """The idempotency key for each buffered record: a digest of all lines up to and including
@@ -90,7 +112,7 @@ class Target:
         self._skipped = skipped
         self._is_compacted = False
         """Known once a batch of an earlier import is found."""
-        self._suffix = ""
+        self.suffix = ""
         """Suffix added to the idempotency keys if the import has started over; otherwise empty."""
         self._kept_from: int | None = None
         """Offset below which an earlier import's records count as removed; None until a batch of an
@@ -129,14 +151,45 @@ class Target:
             for line in {said, plain}:
                 receipt = await self._import_beginning_with(line)
                 if receipt is not None and receipt.first_offset >= found.log_start_offset:
-                    raise CannotResume(self._stream)
+                    raise OtherInput(self._stream)
 
     async def _import_beginning_with(self, said: bytes) -> Receipt | None:
         """Return the first receipt of the import whose first line for this partition was `said`."""
-        with suppress(UnknownIdempotencyKey):
-            key = _idempotency_key(xxhash.xxh3_128(said))
-            return await self._receipt_of(key)
-        return None
+        key = idempotency_key_of(xxhash.xxh3_128(said))
+        return await find_receipt(self._client, self._partition, key)
+
+    @property
+    def may_be_resuming(self) -> bool:
+        """False once it is known that no earlier import had the lines so far."""
+        return not (self._has_appended or self._is_new)
+
+    async def continues_with(self, record: Record, said: bytes) -> bool:
+        """Return whether an earlier import had this partition's lines so far, and then this one.
+
+        The line is not added. A record that has been removed counts as equal.
+        """
+        if not self.may_be_resuming:
+            return False
+        lines = self._lines.copy()
+        lines.update(_without_index(said) if self._omits_index else said)
+        keys = [*self._keys, idempotency_key_of(lines)]
+        start, offsets = 0, self._ahead
+        while start + len(offsets) < len(keys):
+            start += len(offsets)
+            receipt = await find_receipt(self._client, self._partition, keys[start] + self.suffix)
+            if start == len(self._keys):
+                return receipt is not None
+            if receipt is None:
+                self._is_new = True
+                return False
+            offsets = range(receipt.first_offset, receipt.last_offset + 1)
+        offset = offsets[len(self._keys) - start]
+        with suppress(OffsetTrimmed):
+            async for page in self._client.read_pages(self._partition, offset, offset + 1):
+                for stored in page.records:
+                    is_same_time = record.timestamp in (None, stored.timestamp)
+                    return is_same_time and content_of(stored) == content_of(record)
+        return True
 
     async def _receipt_of(self, key: str) -> Receipt:
         return self._checked(await self._client.idempotency_receipt(self._partition, key))
@@ -152,7 +205,7 @@ class Target:
         divided its lines differently, and its offsets mean nothing here.
         """
         if stored_name(receipt.stream) != self._stream:
-            raise CannotResume(receipt.stream)
+            raise PlacedOtherwise(topic_of(self._stream))
         return receipt
 
     def add(self, record: Record, said: bytes, size: int) -> None:
@@ -162,7 +215,7 @@ class Target:
         `parse_record`.
         """
         self._lines.update(_without_index(said) if self._omits_index else said)
-        self._keys.append(_idempotency_key(self._lines))
+        self._keys.append(idempotency_key_of(self._lines))
         self._batch.append(record)
         self.size += size
 
@@ -220,7 +273,7 @@ class Target:
         self._count_duplicates(batch[:known], self._ahead[:known])
         self._ahead = self._ahead[known:] if known == len(batch) else range(0)
         batch, keys = batch[known:], keys[known:]
-        key = keys[0] + self._suffix if keys else ""
+        key = keys[0] + self.suffix if keys else ""
         while batch:
             try:
                 with self._part_size.measuring():
@@ -236,7 +289,7 @@ class Target:
                     return count
                 is_same = True
             if self._kept_from is None and await self._choose_key_suffix(key, there.first_offset):
-                key = keys[0] + self._suffix
+                key = keys[0] + self.suffix
                 continue
             offsets = range(there.first_offset, there.first_offset + there.count)
             if may_wait and len(batch) < len(offsets) and await self._has_holes(offsets):
@@ -250,7 +303,7 @@ class Target:
             self._count_duplicates(batch[:known], offsets[:known])
             self._ahead = offsets[known:]
             batch, keys = batch[known:], keys[known:]
-            key = keys[0] + self._suffix if keys else ""
+            key = keys[0] + self.suffix if keys else ""
         return count - len(batch)
 
     def _check_divergence(self) -> None:
@@ -260,7 +313,7 @@ class Target:
         The lines of several partitions may be the earlier ones in another order.
         """
         if self._cut_count or self._source_count > 1:
-            raise CannotResume(self._stream)
+            raise OtherInput(self._stream)
 
     async def _has_holes(self, offsets: range) -> bool:
         """Return whether compaction has removed any of the records at `offsets`."""
@@ -282,8 +335,7 @@ class Target:
         """Choose the idempotency key suffix after finding that an earlier import appended the batch
         with `key` at offset `first`. Return True if a suffix is needed.
 
-        An import starts over, under a new suffix, if the earlier records were removed. Reimported
-        records would follow newer ones, so by default this happens only in an empty stream.
+        An import starts over, under a new suffix, if the earlier records were removed.
         """
         info = await self._client.stream(public_name(self._stream))
         is_empty = info.log_start_offset == info.high_watermark
@@ -295,13 +347,11 @@ class Target:
             try:
                 first = (await self._receipt_of(key + suffix)).first_offset
             except UnknownIdempotencyKey:
-                if self._is_again or (is_empty and self._is_again is None):
-                    self._suffix = suffix
-                    told = f"an earlier import into {self._stream} was removed; importing again"
-                    click.echo(f"cute: {told}", err=True)
+                if starts_over(self._stream, self._is_again, is_empty=is_empty):
+                    self.suffix = suffix
                 break
-            self._suffix = suffix
-        return bool(self._suffix)
+            self.suffix = suffix
+        return bool(self.suffix)
 
     def _count_duplicates(self, records: list[Record], offsets: range) -> None:
         if records:
@@ -324,7 +374,7 @@ class Target:
             return known
         async for page in self._client.read_pages(self._partition, kept.start, kept.stop):
             for record in page.records:
-                if _content(record) != _content(batch[known]):
+                if content_of(record) != content_of(batch[known]):
                     return known
                 known += 1
         return known
@@ -361,7 +411,25 @@ class EmptyTarget(Target):
         return len(batch)
 
 
-def _idempotency_key(lines: xxhash.xxh3_128) -> str:
+async def find_receipt(client: AsyncClient, stream: str, key: str) -> Receipt | None:
+    """Return the receipt of the append that has used `key`; on a topic, in any partition."""
+    with suppress(UnknownIdempotencyKey):
+        return await client.idempotency_receipt(stream, key)
+    return None
+
+
+def starts_over(stream: str, is_again: bool | None, *, is_empty: bool) -> bool:
+    """Return whether to repeat an earlier import whose first records were removed, and say so.
+
+    The records would follow newer ones, so by default this happens only in an empty stream.
+    """
+    if is_again or (is_empty and is_again is None):
+        click.echo(f"cute: an earlier import into {stream} was removed; importing again", err=True)
+        return True
+    return False
+
+
+def idempotency_key_of(lines: xxhash.xxh3_128) -> str:
     return f"import-{lines.hexdigest()}"
 
 
@@ -369,5 +437,5 @@ def _without_index(said: bytes) -> bytes:
     return _INDEX_FIELD.sub(rb"\1", said)
 
 
-def _content(record: Record) -> tuple[object, ...]:
+def content_of(record: Record) -> tuple[object, ...]:
     return record.key, record.value, *record.header_list

@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka import Producer
 
 from cute_logger.client import Record
-from cute_logger.commands.cli.transfer.importing import parse_record
+from cute_logger.commands.cli.transfer.exported_lines import parse_record
 from support.command import cute_here
 from support.kafka import DEADLINE_S
 from support.skips import needs_programs

@@ -1,4 +1,4 @@
-"""`cute import` into a topic, of lines that do not name the right partitions."""
+"""`cute import --by-key`, for lines that do not name the right partitions."""
 
 from __future__ import annotations
 
@@ -27,31 +27,6 @@ NEWLINE = b"\n"
 def lines(**fields: str) -> bytes:
     records = [{"key": key, "value": value, **fields} for value in "ab" for key in [*KEYS, None]]
     return "\n".join(map(json.dumps, records)).encode()
-
-
-async def test_plain_export_gets_advice_for_the_shell(node: Any, caplog) -> None:
-    url = node.config.http_url
-    async with AsyncClient(url) as log:
-        await log.create_stream("topic", partitions=3)
-        done = await cute_here("import", "topic", "--server", url, stdin=lines())
-        assert (await log.stream("topic@0")).high_watermark == 26
-    assert (done.code, done.stdout) == (0, b"imported 26 records\n")
-    assert ("keys go to topic@0" in done.stderr, "--by-key" in done.stderr) == (True, True)
-    assert ("empty stream" in done.stderr, "stay where they are" in done.stderr) == (True, True)
-    assert "log.partition" not in done.stderr + caplog.text
-
-
-@pytest.mark.parametrize("way_on", [["topic", "--by-key"], ["topic@0"]])
-async def test_compacted_topic_gets_no_keys_in_the_wrong_partition(node: Any, way_on) -> None:
-    url = node.config.http_url
-    text = jsonl(*({"key": key, "value": "v"} for key in KEYS))
-    async with AsyncClient(url) as log:
-        await log.create_stream("topic", {"cleanup.policy": "compact"}, partitions=3)
-        refused = await cute_here("import", "topic", "--server", url, stdin=text)
-        assert (refused.code, await log.read("topic")) == (1, [])
-        assert ("--by-key" in refused.stderr, "name topic@0" in refused.stderr) == (True, True)
-        done = await cute_here("import", *way_on, "--server", url, stdin=text)
-        assert (done.code, done.stderr, len(await log.read("topic"))) == (0, "", len(KEYS))
 
 
 @pytest.mark.parametrize("partitioner", ["murmur2", "crc32"])

@@ -8,7 +8,7 @@ import pytest
 
 from cute_logger import Record
 from cute_logger.commands.cli.transfer import key_order
-from cute_logger.commands.cli.transfer.importing import parse_record
+from cute_logger.commands.cli.transfer.exported_lines import parse_record
 
 Line = tuple[str | None, str | None, int | None, int | None]
 """Key, partition, Raft index and timestamp."""
