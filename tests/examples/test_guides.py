@@ -144,12 +144,12 @@ def test_each_interface_adds_partitions(cluster: CuteCluster) -> None:
 COPY_SECTION = "docs/reference/topics.md#Copying to another number of partitions"
 
 
-def copy_scripts() -> list[str]:
-    return re.findall(r"^```bash\n(.*?)\n```$", text_of(COPY_SECTION), re.MULTILINE | re.DOTALL)
+def script_in(section: str) -> str:
+    return re.findall(r"^```bash\n(.*?)\n```$", text_of(section), re.MULTILINE | re.DOTALL)[0]
 
 
 def copy_command(export: str = "cute export prices") -> list[str]:
-    return ["bash", "-c", copy_scripts()[0].replace("cute export prices", export)]
+    return ["bash", "-c", script_in(COPY_SECTION).replace("cute export prices", export)]
 
 
 @needs_programs("jq")
@@ -207,7 +207,8 @@ def test_copy_can_follow_the_timestamps(cluster: CuteCluster) -> None:
     log.create_stream("prices", partitions=2)
     for number, second in (0, 3), (1, 1), (0, 2), (1, 0):
         log.produce(f"prices@{number}", Record(f"v {second}", "k", timestamp=10**12 + second))
-    assert "copied all 4 records" in run(cluster, copy_command(copy_scripts()[1]))
+    sorted_export = script_in("docs/reference/imports.md#Copies by key")
+    assert "copied all 4 records" in run(cluster, copy_command(sorted_export))
     assert [each.value for each in log.read("prices-2")] == [b"v 0", b"v 1", b"v 2", b"v 3"]
 
 

@@ -205,8 +205,9 @@ class ImportRun:
             return
         newest = []
         if any(each.records for each in placement.partitions):
-            page = await self._client.read_page(self._stream, order="desc", limit=SAMPLED_RECORDS)
-            newest = page.records
+            newest = await self._client.read(
+                self._stream, order="desc", limit=SAMPLED_RECORDS, max_bytes=HELD_BYTES_MAX
+            )
         self._hashes = KeptPartitionsCheck(self._stream, len(placement.partitions), newest)
 
     def _add_waiting(

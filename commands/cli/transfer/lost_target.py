@@ -50,9 +50,7 @@ class OtherWriters:
         The condition is the partition's next offset until another writer appears. From then on it
         covers only the records' keys, so that each refusal rules out one of them.
         """
-        if len(self._ids) > 1:  # a condition covers one partition
-            for info in (await required_topics(self._client, self._topic))[self._topic]:
-                await self._read_until(stored_name(info.name), info.high_watermark)
+        await self._read_topic()  # `if_offset` covers one partition
         while True:
             if name in self._busy:
                 records = records[:_CONDITIONS_MAX]
@@ -61,7 +59,7 @@ class OtherWriters:
                 if wanted:
                     await self._produce(name, wanted)
             except ConditionFailed:
-                seen = self._seen[name]
+                seen = sum(self._seen.values())
                 end = await self._client.read_page(
                     public_name(name),
                     -1,
@@ -69,12 +67,19 @@ class OtherWriters:
                     stream_id=self._ids[name],
                     consistency="linearizable",
                 )
-                if end.high_watermark <= seen:
-                    raise
                 await self._read_until(name, end.high_watermark)
+                await self._read_topic()  # a key's condition covers all partitions
+                if sum(self._seen.values()) <= seen:
+                    raise
             else:
                 self.outdated_count += len(records) - len(wanted)
                 return len(records), len(records) - len(wanted)
+
+    async def _read_topic(self) -> None:
+        """Note the keys of the unseen records in all partitions of a topic."""
+        if len(self._ids) > 1:
+            for info in (await required_topics(self._client, self._topic))[self._topic]:
+                await self._read_until(stored_name(info.name), info.high_watermark)
 
     async def _produce(self, name: str, records: Sequence[Record]) -> None:
         seen, is_busy = self._seen[name], name in self._busy

@@ -54,6 +54,30 @@ async def test_import_returns_equal_records_to_their_partitions_once(site: Site)
     assert "several partitions" in done.stderr
 
 
+@pytest.mark.parametrize("is_file", [False, True])
+async def test_plain_streams_keys_go_to_their_partitions(site: Site, is_file: bool) -> None:
+    await site.log.create_stream("replay", partitions=3)
+    await site.log.produce("logs", [Record("v", key=key) for key in "abcdef"], create=True)
+    await site.copy()
+    for _ in range(2):
+        await site.cute(
+            "import", "replay", site.files()[0] if is_file else site.path / "stream=logs"
+        )
+    records = await site.log.read("replay")
+    expected = [await site.log.partition("replay", each.key) for each in records]
+    assert ([each.stream for each in records], len(records)) == (expected, 6)
+
+
+async def test_file_of_a_topics_first_partition_keeps_it(site: Site) -> None:
+    for name in ("logs", "replay"):
+        await site.log.create_stream(name, partitions=3)
+    for name in ("logs@0", "logs@1"):
+        await site.log.produce(name, [Record("v", key=key) for key in "abcdef"])
+    await site.copy()
+    await site.cute("import", "replay", site.files()[0])
+    assert [each.stream for each in await site.log.read("replay")] == ["replay@0"] * 6
+
+
 async def test_import_by_key_follows_the_commits_of_a_moved_key(site: Site) -> None:
     await site.log.create_stream("logs", partitions=2)
     await site.append("a", stream="logs@1")

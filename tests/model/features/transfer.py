@@ -58,8 +58,27 @@ async def import_kcat_dump(run: Run) -> None:
         for offset, content in enumerate(contents, run.random.getrandbits(48))
     )
     dump = "".join(json.dumps(message, ensure_ascii=False) + "\n" for message in messages)
-    await run.cute("import", partition.topic, stdin=dump.encode(errors="surrogateescape"))
+    # A compacted topic would move the keys to their partitions, or refuse them.
+    target = partition.name if partition.compacts else partition.topic
+    await run.cute("import", target, stdin=dump.encode(errors="surrogateescape"))
     run.model.write(each_to(partition, contents))
+
+
+@operation(weight=0.5)
+async def import_routed(run: Run) -> None:
+    """Import lines that name no partition: half of them, and then all."""
+    topic = f"routed-import-{len(run.model.history)}"
+    await run.create(topic, {"segment.bytes": 16_384, "partitioner": "crc32"}, partitions=3)
+    partitions = run.model.topic(topic)
+    contents = [
+        stamped(run.random, content)._replace(key=b"c%d" % run.random.randrange(9))
+        for content in run.some(partitions[0])
+    ]
+    lines = [json.dumps(json_of(content)).encode() + b"\n" for content in contents]
+    half = len(lines) // 2
+    for start, stop in (0, half), (half, len(lines)):
+        await run.cute("import", topic, stdin=b"".join(lines[:stop]))
+        run.model.write((partitions[crc32(each.key) % 3], each) for each in contents[start:stop])
 
 
 @operation(weight=0.5)

@@ -74,7 +74,7 @@ class Twins:
             self._append_to_a_partition: 4,
             self._delete_a_key: 2,
             self._transact: 3,
-            self._import: 1,
+            self._import: 2,
         }
         await self.rng.choices([*ways], [*ways.values()])[0]()
 
@@ -141,10 +141,14 @@ class Twins:
         await self.log.transact([*map(TxAppend, partitions, batches, strict=True)])
 
     async def _import(self) -> None:
-        """Import one key's records from several partitions; a copy keeps no order between keys."""
+        """Import one key's records, since a copy keeps no order between keys.
+
+        Some lines name a partition, and the others are routed.
+        """
+        named_share = self.rng.choice([0, 0.5, 1])
         lines = [
-            {"key": each.key, "value": each.value, "stream": self._any_partition()}
-            | {"timestamp": each.timestamp}
+            {"key": each.key, "value": each.value, "timestamp": each.timestamp}
+            | ({"stream": self._any_partition()} if self.rng.random() < named_share else {})
             for each in self._records(self._key())
         ]
         text = "".join(json.dumps(line, default=bytes.decode) + "\n" for line in lines)

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.commands.cli.transfer.importing import parse_record
+from cute_logger.commands.cli.transfer.exported_lines import parse_record
 from cute_logger.node.logs import LINES_KEPT
 from cute_logger.replication.state.settings import KEPT
 from support.browser import ONE_LOOP

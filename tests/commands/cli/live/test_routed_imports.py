@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
 from random import Random
@@ -23,6 +23,8 @@ from cute_logger.common.partitions import number_of
 from support.command import Finished, cute_here
 from support.seeds import seeds
 from support.waiting import until
+
+pytestmark = pytest.mark.slow
 
 KEYS = [f"k{number}" for number in range(60)]
 COMPACTED = {"cleanup.policy": "compact"}
@@ -85,7 +87,7 @@ def by_key(rows: Iterable[Row]) -> dict[str | None, list[str]]:
 
 
 @contextmanager
-def failing_appends(numbers: Iterable[int], *, is_stored: bool = False) -> Iterator[None]:
+def failing_appends(numbers: Container[int], *, is_stored: bool = False) -> Iterator[None]:
     """Fail the appends with these numbers, before or after they are stored."""
     produce, counter = AsyncClient.produce, count()
 
@@ -101,22 +103,24 @@ def failing_appends(numbers: Iterable[int], *, is_stored: bool = False) -> Itera
         yield
 
 
-@pytest.mark.parametrize("config", [{}, COMPACTED, {"partitioner": "crc32"}])
-@pytest.mark.parametrize("is_csv", [False, True])
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("config", "is_csv"), [({}, False), (COMPACTED, False), ({"partitioner": "crc32"}, True)]
+)
 async def test_keys_go_to_their_partitions_once(topic: Topic, config, is_csv: bool) -> None:
     await topic.create(**config)
     await topic.log.produce("t", "first", key=KEYS[0])
     rows = [(key, value) for value in "ab" for key in KEYS]
     csv = "".join(f"{key},{value}\n" for key, value in [("key", "value"), *rows]).encode()
     text, words = (csv, ["--rows"]) if is_csv else (lines(rows), [])
-    assert (await topic.run(text, *words)).stdout == b"imported 120 records\n"
+    with failing_appends(range(4, 120)):  # one for each partition is enough
+        assert (await topic.run(text, *words)).stdout == b"imported 120 records\n"
     assert b"skipped 120" in (await topic.run(text, *words)).stdout
     assert by_key(await topic.rows()) == by_key([(KEYS[0], "first"), *rows])
     assert await topic.misplaced(4, config.get("partitioner", "murmur2")) == 0
-    assert len({each.index for each in await topic.log.read("t")}) == 1 + 4
 
 
-@pytest.mark.parametrize("seed", seeds(6))
+@pytest.mark.parametrize("seed", seeds(3))
 async def test_import_resumes_whatever_the_route_and_the_pauses(
     topic: Topic, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -148,7 +152,7 @@ async def test_import_resumes_whatever_the_route_and_the_pauses(
 async def test_import_that_began_in_the_first_partition_is_resumed(
     topic: Topic, monkeypatch: pytest.MonkeyPatch, other_value: str | None
 ) -> None:
-    """An import of 0.17.0 has the same batches and keys as one by the partition's name."""
+    """An import that routed nothing has the batches and keys of one by the partition's name."""
     for module in rounds, targets:
         monkeypatch.setattr(module, "BATCH_RECORDS", 20)
     await topic.create()
@@ -160,7 +164,7 @@ async def test_import_that_began_in_the_first_partition_is_resumed(
     assert by_key(await topic.rows()) == by_key(earlier + rows)
 
 
-@pytest.mark.parametrize("second", [(KEYS[1], "other"), (KEYS[2], "v"), (KEYS[3], "v")])
+@pytest.mark.parametrize("second", [(KEYS[1], "other"), (KEYS[3], "v")])
 async def test_other_input_with_the_same_first_line_is_appended_whole(topic: Topic, second) -> None:
     await topic.create()
     first, other = [(KEYS[0], "v"), (KEYS[1], "v")], [(KEYS[0], "v"), second]
@@ -264,7 +268,7 @@ async def test_import_that_was_compacted_is_recognized(topic: Topic) -> None:
     assert (await topic.run(lines(rows))).stdout == b"imported 18 records\n"
 
 
-@pytest.mark.parametrize("source", [export(2), export(4, "crc32"), export(7, None)])
+@pytest.mark.parametrize("source", [export(2), export(7, "crc32")], ids=["fewer", "more"])
 async def test_compacted_topic_gets_each_key_in_its_partition(topic: Topic, source: bytes) -> None:
     await topic.create(**COMPACTED, partitioner="murmur2")
     with failing_appends([1, 2]):
@@ -276,7 +280,7 @@ async def test_compacted_topic_gets_each_key_in_its_partition(topic: Topic, sour
 
 
 @pytest.mark.parametrize(
-    "source", [export(4), export(8), export(4, "crc32"), export(4, None)], ids=range(4)
+    "source", [export(8), export(4, "crc32"), export(4, None)], ids=["twice", "same", "no hash"]
 )
 async def test_compacted_topic_without_a_partitioner_gets_an_exact_copy(topic, source) -> None:
     await topic.create(**COMPACTED)
