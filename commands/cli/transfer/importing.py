@@ -206,7 +206,7 @@ class ImportRun:
         newest = []
         if any(each.records for each in placement.partitions):
             newest = await self._client.read(
-                self._stream, order="desc", limit=SAMPLED_RECORDS, max_bytes=HELD_BYTES_MAX
+                self._stream, order="desc", limit=SAMPLED_RECORDS, max_bytes=BATCH_BYTES
             )
         self._hashes = KeptPartitionsCheck(self._stream, len(placement.partitions), newest)
 

@@ -96,7 +96,7 @@ def failing_appends(numbers: Container[int], *, is_stored: bool = False) -> Iter
             return await produce(*arguments, **options)
         if is_stored:
             await produce(*arguments, **options)
-        await asyncio.sleep(1)  # the other appends are stored meanwhile
+        await asyncio.sleep(0.1)  # the other appends are stored meanwhile
         raise OSError("broken off")
 
     with mock.patch.object(AsyncClient, "produce", produce_or_fail):
@@ -185,14 +185,14 @@ async def test_two_imports_at_once_store_each_record_once(topic: Topic) -> None:
                 await run.add(line)
             await run.send(is_last=True)
 
-    produce, delays = AsyncClient.produce, iter([0, 5, 5, 5])
+    produce, delays = AsyncClient.produce, iter([0, 0.5, 0.5, 0.5])
 
     async def produce_late(*arguments: Any, **options: Any) -> Any:
         await asyncio.sleep(next(delays, 0))
         return await produce(*arguments, **options)
 
     with mock.patch.object(AsyncClient, "produce", produce_late):
-        await asyncio.gather(run_import(0), run_import(2))
+        await asyncio.gather(run_import(0), run_import(0.2))
     assert by_key(await topic.rows()) == by_key(rows)
 
 
