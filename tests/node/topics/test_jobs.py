@@ -8,7 +8,10 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.replication import levels
 from cute_logger.replication.api import topic_offers
+from cute_logger.replication.errors import InvalidRequest
+from cute_logger.replication.model.restores import Piece, SavedJob, SavedQueue
 from support.applied import lower
 from support.waiting import until
 
@@ -220,3 +223,10 @@ async def test_restored_topic_keeps_the_order_of_open_and_unreached_jobs(
     ):
         assert (await shell(line)).code == 0
     assert await finish_all(node, len(jobs)) == jobs
+
+
+async def test_order_of_saved_jobs_needs_its_feature_level(node, monkeypatch) -> None:
+    monkeypatch.setattr(levels, "ONE_LOG", levels.NEWEST_LEVEL + 1)
+    piece = Piece(queues=[SavedQueue(0, "g", 1, [SavedJob(0, key=7, turn=1)])])
+    with pytest.raises(InvalidRequest, match="needs feature level"):
+        await node.replica.restores.stage("orders", "run", 0, piece, timeout_s=60)
