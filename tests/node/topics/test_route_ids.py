@@ -81,3 +81,16 @@ async def test_route_needs_a_partition_and_a_batch(entry) -> None:
     headers = {"Content-Type": "text/plain"}
     await entry.refused("POST", path, "invalid_request", data=b"a line", headers=headers)
     assert await reason_of(entry, f"{PARTITION}?if_route=other") == "changed_route"
+
+
+async def test_restored_topic_has_a_new_route(node, shell, tmp_path) -> None:
+    await create_topic(node)
+    path = await routed_path(node)
+    for line in (
+        f"backup create {tmp_path}/backups",
+        "stream rm orders --yes",
+        f"backup restore-stream {tmp_path}/backups orders",
+    ):
+        assert (await shell(line)).code == 0
+    assert await routed_path(node) != path
+    assert await reason_of(node, path) == "changed_route"
