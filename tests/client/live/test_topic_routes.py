@@ -157,16 +157,50 @@ async def test_key_keeps_its_order_while_a_stream_grows(start_node, monkeypatch,
     assert_in_key_order(found, len(tasks))
 
 
-async def test_cancelled_and_late_appends_do_not_hold_up_later_ones(log, admin, monkeypatch):
-    await log.produce("t", "old", key="k")
+@pytest.fixture
+def may_go(log, monkeypatch) -> asyncio.Event:
+    """An event for which the batches with the value `held` wait before they are sent."""
     append, may_go = log._append, asyncio.Event()
 
-    async def hold(stream, body, attempts):
+    async def hold(stream, body, *rest):
         if b"held" in body:
             await may_go.wait()
-        return await append(stream, body, attempts)
+        return await append(stream, body, *rest)
 
     monkeypatch.setattr(log, "_append", hold)
+    return may_go
+
+
+async def values_of(admin: AsyncClient, key: str) -> list[bytes]:
+    return [record.value for record in await stored(admin) if record.key == key.encode()]
+
+
+async def test_append_by_the_bare_name_is_routed_before_later_ones(log, admin, may_go) -> None:
+    held = asyncio.create_task(log.produce("t", "held", key="k"))
+    await asyncio.sleep(0)
+    await log.partition("t", "k")  # the client learns of the topic
+    later = asyncio.create_task(log.produce("t", "later", key="k"))
+    await asyncio.wait([later], timeout=0.5)
+    may_go.set()
+    await asyncio.gather(held, later)
+    assert await values_of(admin, "k") == [b"held", b"later"]
+
+
+async def test_producer_waits_for_all_parts_with_a_refused_route(log, admin, may_go) -> None:
+    moved = next(key for key in KEYS if home(key) != home(key, 7))
+    other = next(key for key in KEYS if home(key) != home(moved))
+    async with log.producer("t", linger_ms=0) as producer:
+        await (await producer.send("old", key=other))
+        await change(admin, "grown")
+        refused = await producer.send_many([Record("held", moved), Record("refused", other)])
+        await asyncio.wait([refused], timeout=0.25)
+        await asyncio.wait([await producer.send("later", key=moved)], timeout=0.25)
+        may_go.set()
+    assert await values_of(admin, moved) == [b"held", b"later"]
+
+
+async def test_cancelled_and_late_appends_do_not_hold_up_later_ones(log, admin, may_go) -> None:
+    await log.produce("t", "old", key="k")
     route = await change(admin, "grown")
     held, cancelled, late, last = [
         asyncio.create_task(log.produce("t", value, key="k", timeout=timeout))
@@ -175,7 +209,7 @@ async def test_cancelled_and_late_appends_do_not_hold_up_later_ones(log, admin, 
     assert "earlier appends" in str((await asyncio.gather(late, return_exceptions=True))[0])
     cancelled.cancel()
     may_go.set()
-    assert (await held).index < (await last).index
+    assert (await held).first_offset < (await last).first_offset
     await assert_routed(admin, 1, *route)
     assert not log._topic_appends.queues
     assert not log._topic_appends.unrouted
