@@ -266,6 +266,19 @@ async def test_key_that_was_written_to_another_partition_since_is_left_out(site:
         assert await stored(new) == "b=old"
 
 
+async def test_lost_records_go_to_their_keys_partitions_in_a_recreated_topic(site: Site) -> None:
+    await put(site, "a=1 b=1 c=1 d=1 e=1 f=1")
+    await site.copy()
+    await recreate_as_topic(site)
+    await site.log.produce("logs", "new", key="d")
+    await site.copy("--new-generation")
+    for _ in range(2):
+        await import_lost(site, "--generation=1", "--restored-end=0")
+    records = await site.log.read("logs")
+    expected = [await site.log.partition("logs", each.key) for each in records]
+    assert ([each.stream for each in records], len(records)) == (expected, 6)
+
+
 async def test_import_for_an_earlier_restore_is_no_newer_write(site: Site) -> None:
     await put(site, "keep=x")
     await back_up(site)

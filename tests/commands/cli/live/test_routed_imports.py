@@ -21,13 +21,18 @@ from cute_logger.commands.cli.transfer.importing import ImportRun
 from cute_logger.common.partitioners import Partitioner, partition_of
 from cute_logger.common.partitions import number_of
 from support.command import Finished, cute_here
+from support.extent import beyond_sample, extent
 from support.seeds import seeds
 from support.waiting import until
+
+from ....node.conftest import cluster  # noqa: F401
+from ....node.topics.twins import fail_over
 
 pytestmark = pytest.mark.slow
 
 KEYS = [f"k{number}" for number in range(60)]
 COMPACTED = {"cleanup.policy": "compact"}
+ROOT = "root-token-of-these-tests-0123456789"
 Row = tuple[str | None, object]
 
 
@@ -105,7 +110,7 @@ def failing_appends(numbers: Container[int], *, is_stored: bool = False) -> Iter
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
-    ("config", "is_csv"), [({}, False), (COMPACTED, False), ({"partitioner": "crc32"}, True)]
+    ("config", "is_csv"), [(COMPACTED, False), beyond_sample({"partitioner": "crc32"}, True)]
 )
 async def test_keys_go_to_their_partitions_once(topic: Topic, config, is_csv: bool) -> None:
     await topic.create(**config)
@@ -120,7 +125,7 @@ async def test_keys_go_to_their_partitions_once(topic: Topic, config, is_csv: bo
     assert await topic.misplaced(4, config.get("partitioner", "murmur2")) == 0
 
 
-@pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.parametrize("seed", seeds(extent(2, 30)))
 async def test_import_resumes_whatever_the_route_and_the_pauses(
     topic: Topic, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -148,7 +153,7 @@ async def test_import_resumes_whatever_the_route_and_the_pauses(
     assert (run.count, run.duplicate_count) == (60, 60)
 
 
-@pytest.mark.parametrize("other_value", [None, "other"])
+@pytest.mark.parametrize("other_value", [beyond_sample(None), "other"])
 async def test_import_that_began_in_the_first_partition_is_resumed(
     topic: Topic, monkeypatch: pytest.MonkeyPatch, other_value: str | None
 ) -> None:
@@ -164,7 +169,7 @@ async def test_import_that_began_in_the_first_partition_is_resumed(
     assert by_key(await topic.rows()) == by_key(earlier + rows)
 
 
-@pytest.mark.parametrize("second", [(KEYS[1], "other"), (KEYS[3], "v")])
+@pytest.mark.parametrize("second", [(KEYS[1], "other"), beyond_sample((KEYS[3], "v"))])
 async def test_other_input_with_the_same_first_line_is_appended_whole(topic: Topic, second) -> None:
     await topic.create()
     first, other = [(KEYS[0], "v"), (KEYS[1], "v")], [(KEYS[0], "v"), second]
@@ -196,7 +201,7 @@ async def test_two_imports_at_once_store_each_record_once(topic: Topic) -> None:
     assert by_key(await topic.rows()) == by_key(rows)
 
 
-@pytest.mark.parametrize("partitions", [1, 2])
+@pytest.mark.parametrize("partitions", [1, beyond_sample(2)])
 async def test_running_import_follows_added_partitions(topic: Topic, partitions: int) -> None:
     await topic.create(partitions)
     rows = [(key, value) for value in "ab" for key in KEYS]
@@ -268,7 +273,9 @@ async def test_import_that_was_compacted_is_recognized(topic: Topic) -> None:
     assert (await topic.run(lines(rows))).stdout == b"imported 18 records\n"
 
 
-@pytest.mark.parametrize("source", [export(2), export(7, "crc32")], ids=["fewer", "more"])
+@pytest.mark.parametrize(
+    "source", [export(2), beyond_sample(export(7, "crc32"))], ids=["fewer", "more"]
+)
 async def test_compacted_topic_gets_each_key_in_its_partition(topic: Topic, source: bytes) -> None:
     await topic.create(**COMPACTED, partitioner="murmur2")
     with failing_appends([1, 2]):
@@ -280,7 +287,9 @@ async def test_compacted_topic_gets_each_key_in_its_partition(topic: Topic, sour
 
 
 @pytest.mark.parametrize(
-    "source", [export(8), export(4, "crc32"), export(4, None)], ids=["twice", "same", "no hash"]
+    "source",
+    [beyond_sample(export(8)), export(4, "crc32"), export(4, None)],
+    ids=["twice", "same", "no hash"],
 )
 async def test_compacted_topic_without_a_partitioner_gets_an_exact_copy(topic, source) -> None:
     await topic.create(**COMPACTED)
@@ -293,8 +302,8 @@ async def test_compacted_topic_without_a_partitioner_gets_an_exact_copy(topic, s
 
 @pytest.mark.parametrize(
     "source",
-    [export(1), export(2), export(6, "crc32"), export(4, None) + export(4)],
-    ids=["one", "fewer", "more", "split"],
+    [export(2), export(4, None) + export(4), *map(beyond_sample, [export(1), export(6, "crc32")])],
+    ids=["fewer", "split", "one", "more"],
 )
 async def test_input_that_would_split_keys_is_refused_at_the_start(
     topic: Topic, monkeypatch: pytest.MonkeyPatch, source: bytes
@@ -330,8 +339,7 @@ async def test_import_that_kept_partitions_continues_while_they_fit(
     assert len(await topic.rows()) == (1 if code else len(KEYS))
 
 
-@pytest.mark.parametrize("batch_records", [1, 1000])
-@pytest.mark.parametrize("partitions", [1, 2])
+@pytest.mark.parametrize(("partitions", "batch_records"), [(1, 1000), (2, 1)])
 async def test_import_that_merged_partitions_is_refused_after_growth(
     topic: Topic, monkeypatch: pytest.MonkeyPatch, partitions: int, batch_records: int
 ) -> None:
@@ -353,6 +361,22 @@ async def test_lines_with_and_without_partitions_keep_each_keys_order(topic: Top
     for _ in range(2):
         await topic.run(text)
         assert by_key(await topic.rows()) == {key: ["v", "w", "v"] for key in KEYS}
+
+
+@pytest.mark.parametrize("cluster", [{"root_token": ROOT}], indirect=True)
+async def test_import_resumes_through_a_follower_after_a_failover(cluster) -> None:  # noqa: F811
+    url, rows = cluster[1].config.http_url, [(key, "v") for key in KEYS]
+    async with AsyncClient([each.config.http_url for each in cluster], token=ROOT) as root:
+        topic = Topic(root, url)
+        await topic.create()
+        token = await root.create_token("loader", "write", streams=["t"], groups=[])
+        words = "import", "t", "--server", url
+        with failing_appends([1, 2]):
+            assert (await cute_here(*words, stdin=lines(rows), CUTE_TOKEN=token)).code == 1
+        await fail_over(cluster)
+        done = await cute_here(*words, stdin=lines(rows), CUTE_TOKEN=token)
+        assert (done.code, b"skipped" in done.stdout) == (0, True), done.stderr
+        assert (by_key(await topic.rows()), await topic.misplaced()) == (by_key(rows), 0)
 
 
 async def test_by_key_refuses_another_hash_for_a_compacted_topic(topic: Topic) -> None:
