@@ -29,8 +29,8 @@ from ..partitions import partition_required
 from ..protocol.batches import PackedBody
 from ..transport.calls.retry import Attempts
 from ..transport.links.lifetime import Lifetime
+from ..transport.links.line import Line, wait_for_turn
 from ..transport.routes import Route, Routes, is_outdated_route
-from .line import Line, wait_for_turn
 from .producer_pool import ProducerPool, Stamp
 from .send_window import SendBatch
 

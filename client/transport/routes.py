@@ -19,7 +19,6 @@ from ...common.partitioners import DEFAULT_PARTITIONER, Partitioner, hash_keys, 
 from ...common.routes import ADDED_PARTITIONS, CHANGED_ROUTE
 from ..errors import Forbidden, PartitionRequired, Unavailable, UnknownStream
 from ..models.decoding import Decoder
-from ..older_nodes.routes import unchecked_lifetime_s
 from ..partitions import partition_required
 from ..protocol import wire
 from .caller import ClusterCaller
@@ -46,8 +45,13 @@ class Route:
     """The condition `if_route` of the appends that it routes; None if nodes cannot check it."""
 
     def lifetime_s(self, refresh_s: float) -> float:
-        """Return the time after its request within which it routes newly accepted records."""
-        return inf if self.id is not None else unchecked_lifetime_s(self, refresh_s)
+        """Return the time after its request within which it routes newly accepted records.
+
+        Without an id, a compacted topic's serves none: a tombstone would miss a misplaced value.
+        """
+        if self.id is not None:
+            return inf
+        return 0.0 if self.is_compacted else refresh_s
 
     def partition_for(self, key: bytes | None) -> str:
         """Return the name of a key's partition; without a key, that of the first."""

@@ -186,6 +186,25 @@ async def test_append_by_the_bare_name_is_routed_before_later_ones(log, admin, m
     assert await values_of(admin, "k") == [b"held", b"later"]
 
 
+async def test_appends_keep_their_order_while_the_connection_opens(log, admin) -> None:
+    await asyncio.gather(*(log.produce("t", "old", key=key) for key in KEYS))
+    framed = log._caller._connections.framed
+    for connection in framed._connections.values():
+        connection.abort()
+    first = asyncio.create_task(log.produce("t", "first", key="k"))
+    opening, later = framed._open, []
+
+    async def open_and_append(node: str):
+        connection = await opening(node)
+        later.append(asyncio.create_task(log.produce("t", "later", key="k")))
+        return connection
+
+    framed._open = open_and_append
+    await first
+    await asyncio.gather(*later)
+    assert await values_of(admin, "k") == [b"first", b"later"]
+
+
 async def test_producer_waits_for_all_parts_with_a_refused_route(log, admin, may_go) -> None:
     moved = next(key for key in KEYS if home(key) != home(key, 7))
     other = next(key for key in KEYS if home(key) != home(moved))

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from time import monotonic
 
-from ..errors import Unavailable
+from ...errors import Unavailable
 
 
-async def wait_for_turn(turn: asyncio.Future[None], deadline: float) -> None:
+async def wait_for_turn(turn: asyncio.Future[None], deadline: float | None) -> None:
     """Wait for the future by which an append gets its turn. Raises Unavailable at the deadline."""
     try:
-        async with asyncio.timeout(deadline - monotonic()):
+        async with asyncio.timeout(None if deadline is None else deadline - monotonic()):
             await turn
     except TimeoutError:
-        raise Unavailable("timed out behind this client's earlier appends to the topic") from None
+        raise Unavailable("timed out behind this client's earlier appends") from None
 
 
 class Line:
@@ -24,10 +24,13 @@ class Line:
         self._places: dict[int, asyncio.Future[None] | None] = {}
         """The calls in their order, each with a future once it waits."""
 
+    def __len__(self) -> int:
+        return len(self._places)
+
     def join(self, number: int) -> None:
         self._places[number] = None
 
-    async def pass_in_turn(self, number: int, deadline: float) -> None:
+    async def pass_in_turn(self, number: int, deadline: float | None = None) -> None:
         """Wait until the earlier calls have passed or left. Raises Unavailable."""
         if number in self._places and number != next(iter(self._places)):
             turn = self._places[number] = asyncio.get_running_loop().create_future()
