@@ -101,7 +101,7 @@ async def import_history(
             is_again = lost is not None and lost.is_again
             batches = _read_chosen(importing, chosen, wanted, newer, is_again=is_again)
             if lost is not None and _source_of(chains) == topic_of(stream):
-                importing.placement.lost_partition_count = len(chains)
+                importing.placement.returns_lost = True
             elif _by_partition(chains).keys() == {0}:  # a plain stream names no partition
                 batches = ((None, records) async for _, records in batches)
             needs_merge = len({each.catalog.name for each in chosen}) > 1

@@ -208,7 +208,9 @@ class ImportRun:
             newest = await self._client.read(
                 self._stream, order="desc", limit=SAMPLED_RECORDS, max_bytes=BATCH_BYTES
             )
-        self._hashes = KeptPartitionsCheck(self._stream, len(placement.partitions), newest)
+        self._hashes = KeptPartitionsCheck(
+            self._stream, len(placement.partitions), newest, is_own=placement.returns_lost
+        )
 
     def _add_waiting(
         self, record: Record, said: bytes, source: str | None, name: str, size: int

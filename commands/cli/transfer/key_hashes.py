@@ -94,8 +94,12 @@ class KeptPartitionsCheck:
     and each key must be in one.
     """
 
-    def __init__(self, topic: str, count: int, newest: Iterable[Record]) -> None:
-        """`newest` is a sample of the records in the topic's `count` partitions."""
+    def __init__(self, topic: str, count: int, newest: Iterable[Record], *, is_own: bool) -> None:
+        """`newest` is a sample of the records in the topic's `count` partitions.
+
+        With `is_own`, the topic has had the input's records, so only a hash can rule them out.
+        """
+        self._is_own = is_own
         self._topic = topic
         self._count = count
         self._source_count = 0
@@ -112,7 +116,9 @@ class KeptPartitionsCheck:
     @property
     def is_open(self) -> bool:
         """True until the input's end, or until only an exception from its hash can be refused."""
-        return not self._fitting or len(self._places) < self._sampled_count + _FITTING_KEYS
+        if not self._fitting:
+            return not self._is_own
+        return len(self._places) < self._sampled_count + _FITTING_KEYS
 
     def examine(self, key: bytes | None, partition: int) -> None:
         """Take the next record's key and the number of its source. Raises click.ClickException."""
@@ -120,7 +126,7 @@ class KeptPartitionsCheck:
         if not key:  # librdkafka sends an empty key anywhere
             return
         fitting, odds = self._fitting, self._count ** min(len(self._places), _FITTING_KEYS)
-        if not self._note(key, partition % self._count):
+        if not self._note(key, partition % self._count) and not self._is_own:
             shown = quote_short(key.decode(errors="replace"))
             self._refuse(f"the key {shown} would be in several partitions")
         if fitting and not self._fitting and odds >= CERTAIN_ODDS:
@@ -128,7 +134,7 @@ class KeptPartitionsCheck:
 
     def finish(self) -> None:
         """Decide at the input's end. Raises click.ClickException."""
-        if not self._fitting and self._source_count != self._count:
+        if not (self._fitting or self._is_own) and self._source_count != self._count:
             self._refuse(
                 f"it has {self._count} partitions, while the input has records for"
                 f" {self._source_count}"

@@ -36,8 +36,8 @@ class Placement:
         """The partitions as the import has found them; empty until a line names one."""
         self.is_topic = False
         """True once a line that names no partition has found several."""
-        self.lost_partition_count = 0
-        """The number of partitions in the input, if that has the target's own lost records."""
+        self.returns_lost = False
+        """True if the input has records that the target itself has lost."""
         self._client = client
         self._stream = stream
         self._first = stored_name(stream)
@@ -60,7 +60,7 @@ class Placement:
     @property
     def may_split_keys(self) -> bool:
         """Whether lines keep their partitions in a compacted topic whose hash is unknown."""
-        if len(self.partitions) in (0, 1, self.lost_partition_count) or not self.is_compacted:
+        if len(self.partitions) < 2 or not self.is_compacted:
             return False
         config = self.partitions[0].config
         return partitioner_of(config) is None and not has_free_keys(config)
@@ -115,7 +115,7 @@ class Placement:
         try:
             route = await key_route(self._client, self._stream)
         except PartitionRequired:
-            if self.lost_partition_count:  # its keys fit no hash, so they return to their places
+            if self.returns_lost:  # its keys fit no hash, so they return to their places
                 self._named_route = None
                 return
             _require_hash(await self._client.stream(self._stream))

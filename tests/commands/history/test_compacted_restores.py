@@ -14,6 +14,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.commands.cli.transfer import targets
+from cute_logger.common.partitioners import partition_of
 from support.waiting import until
 
 from ...node.conftest import leading, node_config
@@ -277,6 +278,18 @@ async def test_lost_records_go_to_their_keys_partitions_in_a_recreated_topic(sit
     records = await site.log.read("logs")
     expected = [await site.log.partition("logs", each.key) for each in records]
     assert ([each.stream for each in records], len(records)) == (expected, 6)
+
+
+async def test_lost_records_are_refused_if_they_contradict_the_topics_hash(site: Site) -> None:
+    await put(site, "a=1 b=1 c=1 d=1 e=1 f=1")
+    await site.copy()
+    await recreate_as_topic(site)
+    for key in (f"k{number}" for number in range(20)):
+        await put(site, f"{key}=new", partition_of(key.encode(), 2, "crc32"))
+    await site.copy("--new-generation")
+    words = "import", "logs", site.path, "--lost", "--generation=1", "--restored-end=0"
+    assert "where crc32 sends them" in (await site.cute(*words, code=1)).stderr
+    assert (await site.log.stream("logs")).records == 20
 
 
 async def test_import_for_an_earlier_restore_is_no_newer_write(site: Site) -> None:

@@ -275,6 +275,28 @@ async def test_import_progresses_beside_a_writer_and_replaces_none_of_its_values
     assert table == lost | dict.fromkeys(["k0", "k2", "k110", "busy"], b"new") | {"k1": None}
 
 
+async def test_import_continues_after_a_conflict_in_another_partition(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await recreate_as_topic(site)
+    await back_up(site)
+    await put(site, "a=lost b=lost")
+    await site.copy()
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    produce, writes = AsyncClient.produce, [("logs@1", "a"), ("logs@0", "busy")]
+
+    async def overtaken(log: AsyncClient, *arguments: Any, **options: Any) -> Any:
+        if writes:
+            partition, key = writes.pop()
+            await produce(log, partition, "new", key=key)
+        return await produce(log, *arguments, **options)
+
+    monkeypatch.setattr(AsyncClient, "produce", overtaken)
+    assert (await import_lost(site))["outdated"] == 1
+    assert (await stored(site), await stored(site, "logs@1")) == ("busy=new b=lost", "a=new")
+
+
 async def test_write_to_another_partition_during_the_import_stays(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
