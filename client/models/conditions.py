@@ -50,7 +50,8 @@ class Unchanged:
                 raise TypeError("with a Record, omit since and stream: the record has both")
             if key.key is None or key.offset is None:
                 raise ValueError("Unchanged: expected a record that was read, and has a key")
-            key, since, stream, _record = key.key, key.offset, key.stream, key
+            _record = key
+            key, since, stream = _record.key, _record.offset, _record.stream
         elif since is None:
             raise TypeError("Unchanged: expected a record that was read, or a key and since")
         assign = object.__setattr__  # the class is frozen

@@ -77,7 +77,7 @@ class _Attempt:
 
     config: StreamConfig
     extents: list[tuple[int, int, int]]
-    """What the partitions held when it began."""
+    """The contents of the partitions when it began."""
     pause_until: float
 
 

@@ -20,7 +20,7 @@ from .key_placement import evident_partitioners
 from .reads import Reads
 
 _TrimsVersion: TypeAlias = tuple[list[int], Partitioner | None, bool]
-"""What a stream's `Trims` depend on: the log start offsets, its hash, and `has_free_keys`."""
+"""The inputs of a stream's `Trims`: the log start offsets, its hash, and `has_free_keys`."""
 
 
 class TopicTrims:

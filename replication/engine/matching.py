@@ -67,7 +67,7 @@ class ExcludedRecords:
 
     query: Query
     start: int
-    """It is 0 for a topic, whose guard sees only records that are later than the condition."""
+    """The first offset that counts; 0 for a topic, whose guard sees only later records."""
     part_index: int | None = None
     """Number of the append within its transaction; None outside of one."""
     partition: str | None = None

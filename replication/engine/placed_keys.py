@@ -61,7 +61,7 @@ class _Misplaced(NamedTuple):
 
 
 class KeyRule:
-    """What the guards of one engine share."""
+    """The state and the threads that the guards of one engine share."""
 
     def __init__(
         self, machine: StateMachine, term: Callable[[], int], matcher: Matcher, jobs: Jobs

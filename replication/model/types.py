@@ -41,7 +41,7 @@ AskedItems = Sequence[Sequence[RequestedTerm]]
 
 
 class RecordMark(NamedTuple):
-    """What tells a record from another with its key and offset, as in a recreated stream."""
+    """The fields that tell a record from another at its offset, as in a recreated stream."""
 
     timestamp: int
     value_crc32: int
@@ -75,7 +75,7 @@ class NoRecord:
     @property
     def names_place(self) -> bool:
         """True if it says by itself from where in a topic's commits it counts."""
-        return not (self.partition is self.after_index is self.record is None)
+        return self.partition is not None or self.after_index is not None or self.record is not None
 
     @property
     def only_key(self) -> bytes | None:

@@ -1,4 +1,4 @@
-"""What a topic's leaders have recorded about its keys. Pure functions, the same on all nodes.
+"""The marks that a topic's leaders store about its keys. Pure functions, the same on all nodes.
 
 The marks are stored with the settings, but clients neither see nor set them. Readers in commit
 order are right wherever a key's records are, until a tombstone expires. So a compacted topic that

@@ -26,7 +26,7 @@ StreamId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
 class ReadRecord(msgspec.Struct, forbid_unknown_fields=True):
-    """What tells a record from another with its key and offset, as in a recreated stream."""
+    """The fields that tell a record from another at its offset, as in a recreated stream."""
 
     timestamp: Annotated[int, Meta(ge=-INTEGER_MAX - 1, le=INTEGER_MAX)]
     value_crc32: Annotated[int, Meta(ge=0, lt=1 << 32)]
