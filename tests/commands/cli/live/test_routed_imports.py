@@ -178,6 +178,21 @@ async def test_other_input_with_the_same_first_line_is_appended_whole(topic: Top
     assert by_key(await topic.rows()) == by_key(first + other)
 
 
+async def test_records_are_recognized_however_their_lines_spell_them(topic: Topic) -> None:
+    await topic.create(**COMPACTED, partitioner="murmur2")
+    shapes = [
+        {"key": 7, "value": {"a": 1.50}, "timestamp": "2026-01-31T12:00:00Z"},
+        {"key_b64": "/w==", "value": None, "headers": {"traceparent": "x"}},
+        {"key": "", "value_b64": "YQ==", "headers": {"cute-not-before": "2030-01-31T12:00:00Z"}},
+        {"key": "a", "value": "", "header_list": [["h", {"b64": "YQ=="}], ["h", None], ["", ""]]},
+        {"key": "b", "value": "", "header_list": [["h", {"b64": "YQ=="}]]},
+        {"topic": "old", "partition": 0, "key": "c", "payload": "v", "headers": ["h", "ü"]},
+    ]
+    text = "\n".join(map(json.dumps, shapes)).encode()
+    await topic.run(text)
+    assert b"skipped 6" in (await topic.run(text)).stdout
+
+
 async def test_two_imports_at_once_store_each_record_once(topic: Topic) -> None:
     await topic.create()
     rows = [(key, "v") for key in KEYS]
