@@ -160,10 +160,9 @@ class BatchedRun:
         Refused records are routed again meanwhile, since a pipe may stay silent for hours.
         """
         if self._route is None or self._route.id is None:
-            portion = None
             async with signals.reading.enforced():
-                portion = await anext(portions, None)
-            return portion
+                return await anext(portions, None)
+            return None  # a signal has ended the read
         reading = asyncio.ensure_future(anext(portions, None))
         try:
             while not reading.done() and signals.number is None:
