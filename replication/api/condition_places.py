@@ -11,13 +11,14 @@ from zlib import crc32
 
 from ...common.partitioners import HASHES, Partitioner, partition_of
 from ...common.partitions import number_of, public_name, topic_of
+from ...storage.batches.record import StoredRecord
 from .. import levels
 from ..engine.guards import AppendCondition, undecidable_refusal
 from ..errors import BeyondHighWatermark, InvalidRequest, OffsetTrimmed, Refused, unknown_stream
 from ..model.partitions import partitions_of
 from ..model.types import NoRecord, RecordMark
 from ..state.machine import StateMachine
-from ..state.settings import has_checked_keys, partitioner_of
+from ..state.settings import has_checked_keys, has_free_keys, partitioner_of
 from ..state.stream import Stream
 from ..streams.global_order.positions import GlobalPosition
 from .reads import Reads
@@ -78,12 +79,11 @@ class ConditionPlaces:
         for name in dict.fromkeys(names):
             if (stream := streams.get(name)) is None:
                 continue
-            with suppress(OffsetTrimmed, BeyondHighWatermark):
-                found = await self.reads.record_at(name, condition.after, stream.identity)
-                if found is None or found.key != condition.only_key:
-                    continue
-                if RecordMark(found.timestamp, crc32(found.value or b"")) == condition.record:
-                    return stream
+            found = await _record_at(self.reads, stream, condition.after)
+            if found is None or found.key != condition.only_key:
+                continue
+            if RecordMark(found.timestamp, crc32(found.value or b"")) == condition.record:
+                return stream
         return None
 
     # ---- places
@@ -108,7 +108,7 @@ class ConditionPlaces:
         earlier = (each.last_index for each in home.segments if each.end_offset <= offset)
         return GlobalPosition(max(earlier, default=home.first_index))
 
-    # ---- trims
+    # ---- trims and expired tombstones
 
     async def check_retained(
         self,
@@ -133,10 +133,41 @@ class ConditionPlaces:
             counts = _counts_since(place, partitions, has_grown=topic in machine.additions)
             numbers = _numbers_of(key, trims.partitioners, counts)
             trimmed = [each for each in trimmed if number_of(each.name) in numbers]
+        lost = dict(zip(partitions, trims.partitions, strict=True))
         for stream in trimmed:
-            lost = trims.partitions[partitions.index(stream)]
-            if await self._trims.lost_after(stream, lost.through, place):
+            if await self._trims.lost_after(stream, lost[stream].through, place):
                 raise _trimmed_error(stream)
+
+    async def check_not_deleted(
+        self,
+        condition: NoRecord,
+        place: GlobalPosition,
+        searched: Sequence[Stream],
+        home: Stream,
+        part_index: int | None,
+    ) -> None:
+        """Raise ConditionFailed if a condition's key has no record, and one of the `searched`
+        partitions has lost a tombstone from `place` on.
+        """
+        searches, key = self.reads.searches, condition.only_key
+        cleaned = [
+            each
+            for each in searched
+            if each.lost_tombstone is not None and each.lost_tombstone.entry >= place.entry
+        ]
+        if key is None or not cleaned:
+            return
+        is_retained = condition.after >= home.log_start_offset
+        if is_retained and await searches.last(home, key, condition.after) is not None:
+            return
+        for stream in cleaned:
+            if await searches.last(stream, key, None) is None:
+                detail = (
+                    f"the key has no record in {public_name(stream.name)}, and may have been"
+                    " deleted by a tombstone that has expired: read it again, or use since=-1 to"
+                    " create it"
+                )
+                raise undecidable_refusal(detail, part_index)
 
 
 async def precedes_other_partitions(
@@ -151,7 +182,21 @@ async def precedes_other_partitions(
     began = min((each.first_index for each in others if each.next_offset), default=None)
     if began is None:
         return True
-    return condition.after < await reads.offset_before(first, GlobalPosition(began))
+    if condition.after >= await reads.offset_before(first, GlobalPosition(began)):
+        return False
+    # The topic's pages have that id too, so the offset may be of the key's record elsewhere.
+    if (key := condition.only_key) is not None:
+        for stream in others:
+            found = await _record_at(reads, stream, condition.after)
+            if found is not None and found.key == key:
+                return False
+    return True
+
+
+async def _record_at(reads: Reads, stream: Stream, offset: int) -> StoredRecord | None:
+    with suppress(OffsetTrimmed, BeyondHighWatermark):
+        return await reads.record_at(stream.name, offset, stream.identity)
+    return None
 
 
 def possible_holders(key: bytes, partitions: Sequence[Stream], some: list[Stream]) -> list[Stream]:
@@ -179,6 +224,15 @@ def place_refusal(machine: StateMachine, asked: AppendCondition) -> Refused | No
     partition, topic = asked.condition.partition, topic_of(asked.stream)
     if partition is not None and topic_of(partition) != topic:
         detail = f"a condition covers its append's stream: expected {topic}, got {partition}"
+        return InvalidRequest(detail, field="if")
+    if partition is None or partition == asked.stream or asked.is_bare:
+        return None
+    named = machine.streams.get(asked.stream)
+    if named is not None and has_free_keys(named.config):
+        detail = (
+            "with partitioner=none, a condition covers only its append's partition: expected"
+            f" {public_name(asked.stream)}, got {public_name(partition)}"
+        )
         return InvalidRequest(detail, field="if")
     return None
 

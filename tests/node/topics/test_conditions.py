@@ -27,6 +27,7 @@ from cute_logger.replication.streams.search.searches import Searches
 from cute_logger.storage.batches import record as stored
 from support.waiting import until
 
+from .compacting import COMPACTED, compact
 from .helpers import KEYS, RECORDS, held_queue, keyed, queued
 
 MOVING = next(
@@ -150,6 +151,17 @@ async def test_conditions_of_a_plain_stream_outlast_its_growth(log: AsyncClient)
     assert not await holds(log, "orders", seen.condition)
 
 
+async def test_offset_of_another_partition_is_not_taken_for_one_from_before_growth(log) -> None:
+    await log.create_stream("orders")
+    await log.create_index("orders", "by-key", "key")
+    await log.produce("orders", ["earlier"] * 3)
+    await log.alter_stream("orders", partitions=3)
+    await log.produce("orders", "read", key=MOVING)
+    page = await log.search_page("orders", "by-key", eq=MOVING)
+    with pytest.raises(PartitionRequired):  # a loop would retry ConditionFailed for ever
+        await holds(log, "orders", Unchanged(MOVING, page.records[-1].offset, page.stream_id))
+
+
 async def test_limited_query_guards_only_what_it_has_returned(log: AsyncClient) -> None:
     await log.create_stream("orders", partitions=3)
     await log.create_index("orders", "by-key", "key")
@@ -189,6 +201,23 @@ async def test_record_that_compaction_has_removed_fails(log: AsyncClient) -> Non
 
     await until(is_compacted)
     assert not await holds(log, "orders", Unchanged(record))
+
+
+async def test_expired_tombstone_in_another_partition_fails(node, log: AsyncClient) -> None:
+    await log.create_stream("orders", COMPACTED, partitions=3)
+    await log.produce("orders", "read", key=MOVING)
+    before = await log.produce("orders", "unrelated", key=KEYS[0])
+    await log.produce("orders", None, key=MOVING)
+    after = await log.produce("orders", "unrelated", key=KEYS[1])
+    await compact(node, log, "orders")
+    assert await log.read("orders", key=MOVING) == []
+    for key, place, expected in [
+        (MOVING, before, False),
+        (KEYS[0], before, True),
+        (MOVING, after, True),
+    ]:
+        condition = Unchanged(key, place.last_offset, stream=place.stream)
+        assert await holds(log, "orders", condition, key) is expected
 
 
 @pytest.mark.parametrize("name", ["orders", "orders@1"])
@@ -240,6 +269,16 @@ async def test_without_a_partitioner_each_partition_has_its_own_keys(log: AsyncC
     assert not await holds(log, "orders@1", Unchanged(MOVING, 0))
     with pytest.raises(ConditionFailed):
         await log.produce("orders", "no key", only_if=Unchanged(MOVING, -1))
+
+
+async def test_without_a_partitioner_a_record_of_another_partition_is_refused(log) -> None:
+    await log.create_stream("orders", {"partitioner": "none"}, partitions=3)
+    await log.produce("orders@1", "read", key=MOVING)
+    records = [await log.get(name, MOVING) for name in ("orders", "orders@1")]
+    await log.produce("orders@1", "theirs", key=MOVING)
+    for record in records:
+        with pytest.raises(InvalidRequest, match="expected orders@0, got orders@1"):
+            await holds(log, "orders@0", Unchanged(record))
 
 
 # ---- trims
