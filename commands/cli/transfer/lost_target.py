@@ -24,6 +24,8 @@ from .targets import Target
 
 _CONDITIONS_MAX = 100
 """Number of keys that the nodes check for one append."""
+_LOOK_UPS_MAX = 20_000
+"""Number of keys that they look up for it in all other partitions together."""
 
 
 class OtherWriters:
@@ -38,7 +40,9 @@ class OtherWriters:
         self._seen = {each.name: each.high_watermark for each in partitions}
         """The offset below which each partition's records are known, by its stored name."""
         self._busy: set[str] = set()
-        """The partitions that others have written."""
+        """The partitions that others have written, and whose appends have conditions on keys."""
+        self._has_others = False
+        self._keys_max = min(_CONDITIONS_MAX, _LOOK_UPS_MAX // len(partitions))
         self._database = sqlite3.connect("")
         self._database.execute("CREATE TABLE written (key BLOB PRIMARY KEY)")
 
@@ -53,12 +57,15 @@ class OtherWriters:
         await self._read_topic()  # `if_offset` covers one partition
         while True:
             if name in self._busy:
-                records = records[:_CONDITIONS_MAX]
+                records = records[: self._keys_max]
             wanted = [each for each in records if not self._is_written(each.key)]
             try:
                 if wanted:
                     await self._produce(name, wanted)
-            except ConditionFailed:
+            except ConditionFailed as failed:
+                if name in self._busy and self._is_seen(failed):
+                    self._busy.remove(name)  # the partition's end precedes that record
+                    continue
                 seen = sum(self._seen.values())
                 end = await self._client.read_page(
                     public_name(name),
@@ -74,6 +81,13 @@ class OtherWriters:
             else:
                 self.outdated_count += len(records) - len(wanted)
                 return len(records), len(records) - len(wanted)
+
+    def _is_seen(self, failed: ConditionFailed) -> bool:
+        """Return whether the conflict is with a known record, which this import has appended."""
+        partition, offset = failed.facts.get("stream"), failed.facts.get("actual")
+        if not (isinstance(partition, str) and isinstance(offset, int)):
+            return False
+        return 0 <= offset < self._seen.get(stored_name(partition), 0)
 
     async def _read_topic(self) -> None:
         """Note the keys of the unseen records in all partitions of a topic."""
@@ -105,10 +119,11 @@ class OtherWriters:
             self._database.executemany("INSERT OR IGNORE INTO written VALUES (?)", keys)
         self._seen[name] = end
         self._busy.add(name)
+        self._has_others = True
 
     def _is_written(self, key: bytes | None) -> bool:
         query = "SELECT 1 FROM written WHERE key = ?"
-        return bool(self._busy and self._database.execute(query, (key,)).fetchone())
+        return bool(self._has_others and self._database.execute(query, (key,)).fetchone())
 
     def close(self) -> None:
         self._database.close()

@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient
+from cute_logger.commands.cli.transfer import lost_target
 from cute_logger.node.config import NodeConfig
+from cute_logger.replication.api import conditions
 
 from ...node.conftest import leading, node_config
 from .conftest import Site
@@ -258,6 +260,21 @@ def write_before_appends(
     monkeypatch.setattr(AsyncClient, "produce", overtaken)
 
 
+def write_once_before_appends(
+    monkeypatch: pytest.MonkeyPatch, writes: list[tuple[str, str]]
+) -> None:
+    """Let the first appends of an import be overtaken, each by one partition's key."""
+    produce = AsyncClient.produce
+
+    async def overtaken(log: AsyncClient, *arguments: Any, **options: Any) -> Any:
+        if writes:
+            partition, key = writes.pop(0)
+            await produce(log, partition, "new", key=key)
+        return await produce(log, *arguments, **options)
+
+    monkeypatch.setattr(AsyncClient, "produce", overtaken)
+
+
 async def test_import_progresses_beside_a_writer_and_replaces_none_of_its_values(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -284,17 +301,39 @@ async def test_import_continues_after_a_conflict_in_another_partition(
     await site.copy()
     await restore_stream(site)
     await site.copy("--new-generation")
-    produce, writes = AsyncClient.produce, [("logs@1", "a"), ("logs@0", "busy")]
-
-    async def overtaken(log: AsyncClient, *arguments: Any, **options: Any) -> Any:
-        if writes:
-            partition, key = writes.pop()
-            await produce(log, partition, "new", key=key)
-        return await produce(log, *arguments, **options)
-
-    monkeypatch.setattr(AsyncClient, "produce", overtaken)
+    write_once_before_appends(monkeypatch, [("logs@0", "busy"), ("logs@1", "a")])
     assert (await import_lost(site))["outdated"] == 1
     assert (await stored(site), await stored(site, "logs@1")) == ("busy=new b=lost", "a=new")
+
+
+async def test_imported_record_of_another_partition_is_no_conflict(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await recreate_as_topic(site)
+    await back_up(site)
+    await put(site, "a=old")
+    await put(site, "a=lost", partition=1)
+    await site.copy()
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    write_once_before_appends(monkeypatch, [("logs@1", "b")])
+    assert (await import_lost(site))["count"] == 2
+    assert (await stored(site), await stored(site, "logs@1")) == ("a=old", "b=new a=lost")
+
+
+async def test_import_beside_a_writer_stays_within_the_limit_of_look_ups(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await recreate_as_topic(site)
+    await back_up(site)
+    await put(site, "a=lost b=lost c=lost")
+    await site.copy()
+    await restore_stream(site)
+    await site.copy("--new-generation")
+    monkeypatch.setattr(conditions, "PARTITION_VALUES_MAX", 2)
+    monkeypatch.setattr(lost_target, "_LOOK_UPS_MAX", 2)
+    write_once_before_appends(monkeypatch, [("logs@0", "busy"), ("logs@1", "other")])
+    assert (await import_lost(site))["count"] == 3
 
 
 async def test_write_to_another_partition_during_the_import_stays(
