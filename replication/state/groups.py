@@ -343,8 +343,6 @@ class GroupTable:
         start = stream.log_start_offset if position.offset is None else position.offset
         is_new = self.jobs.find(group, stream.name) is None
         queue = self.jobs.begin(group, stream.name, start)
-        if is_new:
-            queue.begun_at = self.time_ms
         reports = self.jobs.removed
         if position.offset is None and start:
             reports.report_to_both(

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from operator import is_
 from random import Random
 from typing import Any
 
 import pytest
 
+from cute_logger.replication.engine.upkeep.state_size import JOB_BYTES, ORDERED_KEY_BYTES, StateSize
 from cute_logger.replication.levels import ONE_LOG
 from cute_logger.replication.model.types import JobCounts, LeasedJobs, ReturnedJobs
 from cute_logger.replication.state.commands import (
@@ -118,6 +120,23 @@ def test_offer_stops_at_a_full_queue_or_a_gap(feed: TopicFeed, monkeypatch) -> N
     assert feed.take("s@1") == []
 
 
+def test_trim_of_held_jobs_passes_over_their_keys_jobs_once(feed: TopicFeed, monkeypatch) -> None:
+    for name in ["s"] * 50 + ["s@1"] * 50 + ["s@2"]:
+        feed.offer(feed.run(name, 7))
+    compared = []
+    monkeypatch.setattr(JobQueue, "__eq__", lambda *both: compared.append(1) or is_(*both))
+    feed.queue("s@1").refresh(feed.now, 50)
+    assert len(compared) <= 101
+    assert (feed.take("s@1"), feed.take("s@2")) == ([], [])
+    feed.queue("s").refresh(feed.now, 50)
+    assert feed.take("s@2") == [0]
+
+
+def test_counted_size_includes_the_keys_that_have_turns(feed: TopicFeed) -> None:
+    feed.offer(feed.run("s", 7), feed.run("s@1", 0), feed.run("s@2", 8))
+    assert StateSize(feed.machine).parts()["jobs"] == 3 * JOB_BYTES + 2 * ORDERED_KEY_BYTES
+
+
 def test_jobs_from_an_earlier_level_go_on_and_hold_later_ones() -> None:
     feed = TopicFeed(ONE_LOG - 1)
     feed.grow()
@@ -154,7 +173,14 @@ def test_only_a_keys_earliest_job_is_available_also_after_a_restart(feed, seed: 
                     report = {"done": [held]}
                     del line[0]
                 assert feed.work(name, **report).lost == restarted.work(name, **report).lost == []
-        elif action < 0.93:
+        elif action < 0.92 and feed.queue(name):
+            before = rng.randint(0, feed.queue(name).read_to)
+            for each in feed, restarted:
+                each.queue(name).refresh(each.machine.groups.time_ms, before)
+                each.work(name)
+            trimmed = {(name, offset) for offset in range(before)}
+            lines = {key: [job for job in lines[key] if job not in trimmed] for key in lines}
+        elif action < 0.94:
             for each in feed, restarted:
                 each(ForgetOffset("g", name, each.now))
             lines = {key: [job for job in line if job[0] != name] for key, line in lines.items()}

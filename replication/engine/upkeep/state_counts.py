@@ -42,6 +42,7 @@ class StateCounts:
         self._machine = machine
         self.segment_count = 0
         self.index_count = 0
+        self.ordered_key_count = 0
         self.most_partitions = (0, "")
         """Only of streams with several partitions."""
         self.most_indexes = (0, "")
@@ -79,6 +80,7 @@ class StateCounts:
         for number, key in enumerate(jobs.queue_keys(), 1):
             if (queue := jobs.find(*key)) is not None:
                 self.most_open_jobs = max(self.most_open_jobs, (len(queue.open), key))
+                self.ordered_key_count += queue.ordered_key_count
             if number % STEP_QUEUES == 0:
                 yield True
 

@@ -20,6 +20,8 @@ POSITION_BYTES: Final = 300
 KAFKA_GROUP_BYTES: Final = 2_000
 QUEUE_BYTES: Final = 1_000
 JOB_BYTES: Final = 400
+ORDERED_KEY_BYTES: Final = 140
+"""Further cost of a key that has open jobs in a topic."""
 PRODUCER_BYTES: Final = 600
 PRODUCER_STREAM_BYTES: Final = 750
 FENCE_BYTES: Final = 400
@@ -55,7 +57,7 @@ class StateSize:
             "streams": STREAM_BYTES * stream_count + INDEX_BYTES * counts.index_count,
             "segments": SEGMENT_BYTES * counts.segment_count,
             "groups": self._group_bytes(),
-            "jobs": JOB_BYTES * job_count,
+            "jobs": JOB_BYTES * job_count + ORDERED_KEY_BYTES * counts.ordered_key_count,
             "producers": self._producer_bytes(),
             "transactions": receipt_bytes + machine.open_transactions.size,
             "tokens": TOKEN_BYTES * len(machine.tokens),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import heappop, heappush
 from itertools import islice, takewhile
@@ -83,8 +83,6 @@ class JobQueue:
         """Offset of the next record to enqueue; every earlier one is in `open` or finished."""
         self.open: dict[int, OpenJob] = {}
         """The open jobs by ascending offset."""
-        self.begun_at: int | None = None
-        """Time at which workers first asked for it. No checkpoint has it, so apply ignores it."""
         # The other fields are derived from `open`. The heaps may hold stale offsets too.
         self._total = total or JobTotal()
         self._free: list[int] = []
@@ -264,7 +262,8 @@ class JobQueue:
         lost = []
         for offset in done.offsets:
             if self.has(done.lease, offset):
-                self._remove(offset)
+                if key := self._remove(offset):
+                    self._unblock(key, 1)
             elif not self._is_done(offset):
                 lost.append(offset)
         return lost
@@ -318,33 +317,37 @@ class JobQueue:
             self.open[offset] = msgspec.structs.replace(self.open[offset], free_at=free_at)
         self._rebuild_heap()
 
-    def _remove(self, offset: int) -> None:
-        """Remove a job, and unblock the next job with the same key."""
+    def _remove(self, offset: int) -> int:
+        """Remove a job, and return its key."""
         job = self.open.pop(offset)
         self._total.open_count -= 1
         if job.lease:
             self._remove_leased(job.member, offset)
-        if not job.key:
-            return
-        line = self._lines[job.key]
-        line.remove(offset)
+        if job.key:
+            self._lines[job.key].remove(offset)
+        return job.key
+
+    def _unblock(self, key: int, removed_count: int) -> None:
+        """Unblock the next job of `key`, whose oldest ones were just removed."""
+        line = self._lines[key]
         if len(line) < 2:
-            self._long_lines.discard(job.key)
+            self._long_lines.discard(key)
         if not line:
-            del self._lines[job.key]
+            del self._lines[key]
         if self.turns is not None:
-            self._held.discard(job.key)
-            self.turns.remove(job.key, self)
-            if line and self._is_out_of_turn(job.key):
-                self._held.add(job.key)
+            self._held.discard(key)
+            self.turns.remove(key, self, removed_count)
+            if line and self._is_out_of_turn(key):
+                self._held.add(key)
                 return
         if line:
             self._defer(self.open[line[0]].free_at, [line[0]])
 
     def refresh(self, now: int, log_start_offset: int) -> None:
         """Drop trimmed jobs and make due ones available; called before any other change."""
-        for offset in [*takewhile(lambda each: each < log_start_offset, self.open)]:
-            self._remove(offset)
+        if trimmed := [*takewhile(lambda each: each < log_start_offset, self.open)]:
+            for key, count in Counter(filter(None, map(self._remove, trimmed))).items():
+                self._unblock(key, count)
         self.read_to = max(self.read_to, log_start_offset)
         if len(self._free) + self._later_count > 2 * len(self.open) + STALE_MAX:
             self._rebuild_heap()
@@ -394,6 +397,11 @@ class JobQueue:
                 self._defer(job.free_at, [offset])
 
     # ---- the order across partitions
+
+    @property
+    def ordered_key_count(self) -> int:
+        """Number of this queue's keys that `turns` has too."""
+        return len(self._lines) if self.turns is not None else 0
 
     def join(self, turns: Turns[JobQueue]) -> None:
         """Follow `turns`, which has this queue's jobs already."""

@@ -62,10 +62,21 @@ class Turns[P: Partition]:
         line = self._lines.get(key)
         return (line[-1].last_turn(key) if line else NO_TURN) + 1
 
-    def remove(self, key: int, queue: P) -> None:
-        """Remove the oldest job of `key` in `queue`, and release the one whose turn has come."""
+    def remove(self, key: int, queue: P, count: int) -> None:
+        """Remove the `count` oldest jobs of `key` in `queue`; release the one whose turn has come.
+
+        Only a trim removes jobs behind those of other queues. It passes over the latter once.
+        """
         line = self._lines[key]
-        line.remove(queue)
+        passed = []
+        while count:
+            if line[0] is queue:
+                count -= 1
+            else:
+                passed.append(line[0])
+            del line[0]
+        for each in reversed(passed):
+            line.insert(0, each)
         if not line:
             del self._lines[key]
         elif line[0] is not queue:

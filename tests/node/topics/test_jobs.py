@@ -116,6 +116,33 @@ async def test_group_of_one_partition_waits_for_no_other(
     assert done == expected
 
 
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_time_to_ask_the_other_partitions_begins_when_a_worker_runs_out_of_jobs(
+    node, log, is_new: bool
+) -> None:
+    """The group has worked only the first partition, for longer than that time."""
+    await log.create_stream("orders")
+    if not is_new:
+        await ask(node, "orders")
+    jobs = await grow_twice(log)
+    done = await finish(node, FIRST)
+    await asyncio.sleep(2 * topic_offers.JOINING_MS / 1000)
+    assert await finish(node, FIRST) == []
+    assert done + await finish_all(node, len(jobs)) == jobs
+
+
+async def test_each_addition_gives_a_group_time_to_ask_the_other_partitions(node, log) -> None:
+    await log.create_stream("orders")
+    await ask(node, "orders")
+    for count, partition in (2, SECOND), (3, THIRD):
+        await log.alter_stream("orders", partitions=count)
+        await put(log, partition, "a1")
+        await put(log, FIRST, "a2")
+        assert await finish(node, FIRST) == []
+        await asyncio.sleep(2 * topic_offers.JOINING_MS / 1000)
+        assert await finish(node, FIRST) == ["a2"]
+
+
 async def test_order_and_open_jobs_survive_a_failover(cluster) -> None:
     async with AsyncClient([node.config.http_url for node in cluster]) as log:
         await log.create_stream("orders")
@@ -185,6 +212,50 @@ async def test_full_queues_cause_no_deadlock(node, log, monkeypatch) -> None:
         await put(log, partition, *jobs[3 * number : 3 * number + 3])
     assert await finish(node, SECOND, wait_ms=60_000) == []
     assert await finish_all(node, len(jobs)) == jobs
+
+
+async def test_poll_does_not_last_while_a_full_queue_is_worked(node, log, monkeypatch) -> None:
+    lower(monkeypatch, "open_jobs", 2)
+    await join_all(node, log)
+    await put(log, FIRST, *"abcdefgh")
+    await put(log, SECOND, "z")
+    offer, done = topic_offers.TopicOffers.offer, []
+
+    async def offer_and_work(self, group, stream, *rest):
+        outcome = await offer(self, group, stream, *rest)
+        if stream.name == SECOND:
+            done.extend(await finish(node, FIRST))
+        return outcome
+
+    monkeypatch.setattr(topic_offers.TopicOffers, "offer", offer_and_work)
+    assert (await finish(node, SECOND), done) == ([], ["a", "b"])
+
+
+@pytest.mark.parametrize("delay", [None, 3_600])
+async def test_backlog_leaves_open_jobs_for_other_groups(node, log, monkeypatch, delay) -> None:
+    """Only delayed jobs must all be opened: no worker would take them out of the way."""
+    lower(monkeypatch, "open_jobs_in_all", 20)
+    for name in "AHEAD_MIN", "AHEAD_MAX":
+        monkeypatch.setattr(topic_offers, name, 2)
+    await join_all(node, log)
+    for key in "abcdefghijklmnop":
+        await log.produce(FIRST, key, key=key, delay=delay)
+    await put(log, SECOND, "z")
+    done = await finish(node, SECOND)
+    assert (done, len(await log.jobs(FIRST, "g"))) == ((["z"], 16) if delay else ([], 10))
+    assert delay or sorted(await finish_all(node, 2)) == [*"abcdefghijklmnopz"]
+
+
+async def test_merges_read_a_partition_only_when_it_is_next(node, log, monkeypatch) -> None:
+    monkeypatch.setattr(topic_offers, "AHEAD_MAX", 1)
+    await join_all(node, log)
+    await put(log, FIRST, *"abcdefgh")
+    await put(log, THIRD, "y")
+    await put(log, SECOND, "z")
+    commits, read = topic_offers._commits, []
+    monkeypatch.setattr(topic_offers, "_commits", lambda *args: read.append(1) or commits(*args))
+    assert await finish(node, SECOND) == ["z"]
+    assert len(read) == 10 + 2
 
 
 async def test_merge_continues_beyond_its_limits(node, log, monkeypatch) -> None:
