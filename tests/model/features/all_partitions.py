@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import suppress
 from time import time_ns
 
 from cute_logger.client import LeaseLost, PartitionRequired, Record, TxAppend
 
-from ..model import Content, Difference, Partition, expect, rows_of
+from ..model import Content, Difference, Partition, expect, rows_of, short
 from ..run import Run, eventually, operation
 from .streams import delete
 
@@ -22,6 +23,19 @@ async def check_commit_order(run: Run, topic: str, found: list[Record]) -> None:
         [place for place in places if place in common],
         [place for place in ordered if place in common],
     )
+
+
+def check_job_order(run: Run, topic: str, worked: list[Record]) -> None:
+    """Check that each key's jobs have run in the order of their writes, in whichever partition."""
+    partitions = {each.name: each for each in run.model.topic(topic)}
+    writes = defaultdict[object, list[int]](list)
+    for record in worked:
+        partition = partitions[record.stream or f"{topic}@0"]
+        scope = partition.name if partition.config.get("partitioner") == "none" else topic
+        if record.key is not None:
+            writes[scope, record.key].append(partition.entries[record.offset].write)
+    for key, found in writes.items():
+        expect(f"the order of the jobs of {short(key)}", found, sorted(found))
 
 
 @operation(is_retried=True)
@@ -65,6 +79,7 @@ async def consume_and_work_on_all_partitions(run: Run) -> None:
         async for job in worker:
             async with job:
                 found.append(job.record)
+    check_job_order(run, topic, found)
     check("worker", ends)
     expect("the worker's is_exhausted", worker.is_exhausted, True)
     await run.log.wait_for_jobs(topic, group)
@@ -113,12 +128,13 @@ async def follow_a_stream_into_a_topic(run: Run) -> None:
             count, after = run.random.randint(2, 4), await run.applied_index()
             await run.log.alter_stream(topic, partitions=count)
             run.model.add_partitions(topic, count, config, after)
-            for partition in run.model.topic(topic):
-                await run.append(partition, run.some(partition))
+            for partition in run.model.topic(topic)[::-1] * 2:
+                await run.append(partition, [*run.some(partition), Content(b"moving", b"job")])
         consumed += [record async for record in consumer]
         async for job in worker:
             async with job:
                 worked.append(job.record)
+    check_job_order(run, topic, worked)
     for what, found in ("consumer", consumed), ("worker", worked):
         for partition in run.model.topic(topic):
             name = run.model.name_of(partition)

@@ -18,6 +18,11 @@ async def ending_in_a_marker(run: Run) -> Partition:
     return partition
 
 
+def workers_of(partition: Partition) -> str:
+    """Return a group that keeps to the partition, so that its jobs wait for no other one."""
+    return f"workers-{partition.number}" if partition.number else "workers"
+
+
 @operation(is_retried=True)
 async def commit_offset(run: Run) -> None:
     partition = await run.partition()
@@ -96,7 +101,8 @@ async def committed_offsets(view: View) -> None:
         (group.name, position.stream): position.offset
         for group in await view.log.groups()
         for position in group.streams
-        if group.name not in ("workers", "projection")  # their operations check where they resume
+        # Their operations check where they resume.
+        if group.name != "projection" and not group.name.startswith("workers")
         if group.name not in view.run.model.pattern_groups
     }
     expected = {

@@ -9,7 +9,7 @@ from cute_logger.client import TxAppend
 
 from ..model import Content, Partition, Row, expect, require, rows_of
 from ..run import Run, eventually, operation
-from .groups import ending_in_a_marker
+from .groups import ending_in_a_marker, workers_of
 
 NOT_BEFORE = "cute-not-before"
 YEAR_MS = 365 * 86_400_000
@@ -49,7 +49,7 @@ async def work(run: Run) -> None:
     options = {"attempts": 1, "dead_letters": target_name, "on_gap": "skip"}
     target.marks = target.marks or {}
     results, receipt, last_of_key = run.some(target)[:2], None, {}
-    async with run.log.work(name, group="workers", **options) as worker:
+    async with run.log.work(name, group=workers_of(queue), **options) as worker:
         async for job in worker:
             (row,) = rows_of([job.record])
             _check_job(queue, row, last_of_key)
@@ -66,13 +66,15 @@ async def work(run: Run) -> None:
         run.model.acknowledge(target, results, receipt)
     if failing is not None:
         await _adopt_dead_letter(run, queue.entries[failing].row, target)
-    async with run.log.work(name, group="workers", until_empty=True, on_gap="skip") as worker:
+    async with run.log.work(
+        name, group=workers_of(queue), until_empty=True, on_gap="skip"
+    ) as worker:
         async for job in worker:  # only jobs that the model allows to have been removed
             async with job:
                 pass
             _check_job(queue, *rows_of([job.record]), last_of_key)
     if not any(_is_delayed(each.row) for each in queue.entries):
-        await run.log.wait_for_jobs(name, "workers")
+        await run.log.wait_for_jobs(name, workers_of(queue))
 
 
 @operation(is_retried=True)
@@ -82,7 +84,7 @@ async def append_for_waiting_worker(run: Run) -> None:
     name = run.model.name_of(queue)
     queue.allow_removals()
     last_of_key: dict = {}
-    async with run.log.work(name, group="workers", on_gap="skip") as worker:
+    async with run.log.work(name, group=workers_of(queue), on_gap="skip") as worker:
 
         async def work_until(offset: int) -> None:
             due = {each.row.offset for each in queue.entries[:offset] if queue.is_certain(each)}

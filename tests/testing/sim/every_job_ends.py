@@ -8,6 +8,7 @@ most of the CPU time and decides nothing here.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import os
 import signal
@@ -191,6 +192,7 @@ class Referee:
 
     def begin(self, life: Life, job: Job) -> Run:
         entry = self.entries[job.record.value.decode()]
+        self._check_turn(entry)
         run = Run(entry, life, job.is_suspect and job.attempt + 1 >= self.service.attempts)
         entry.runs.append(run)
         life.running.append(run)
@@ -227,6 +229,14 @@ class Referee:
             )
         self._check_last_attempts([entry for entry in due if self._is_last_attempt(entry)])
         self._check_pauses(due)
+
+    def _check_turn(self, entry: Entry) -> None:
+        """Check that the earlier jobs of the entry's key have ended, in whichever partition."""
+        if entry.key is None or entry not in self.open:
+            return
+        for earlier in self.open[: self.open.index(entry)]:
+            if earlier.key == entry.key and earlier.offset is not None:
+                assert self._has_ended(earlier), f"{entry.name} has overtaken {earlier.name}"
 
     def _allowance_s(self) -> float:
         """Return the time for a job that becomes due: for the backlog, and for the running jobs.
@@ -441,6 +451,7 @@ class Producer:
         self.referee = referee
         self.service = referee.service
         self.rng = rng
+        self.serials = itertools.count()
         self.is_done = False
 
     async def run(self) -> None:
@@ -499,6 +510,8 @@ class Producer:
         entries = [self._new_entry(kind) for kind in kinds]
         for stream in self.service.streams:
             if own := [entry for entry in entries if entry.stream == stream]:
+                for entry in own:
+                    self.referee.add(entry)  # in the order of the commits
                 records = [Record(entry.name, key=entry.key) for entry in own]
                 receipt = await self.log.produce(stream, records)
                 for offset, entry in enumerate(own, receipt.first_offset):
@@ -509,15 +522,14 @@ class Producer:
         is_long = rng.random() < service.long_share
         length_s = rng.uniform(0.7, 1) * service.long_s if is_long else rng.uniform(0, SHORT_S)
         number = rng.randrange(service.keys or service.partitions)
-        entry = Entry(
-            name=f"job {len(self.referee.entries)} ({kind})",
+        serial = next(self.serials)
+        return Entry(
+            name=f"job {serial} ({kind})",
             kind=kind,
             length_s=length_s,
-            stream=service.streams[number % service.partitions],
+            stream=service.streams[(serial if service.keys else number) % service.partitions],
             key=f"key {number}" if service.keys else None,
         )
-        self.referee.add(entry)
-        return entry
 
 
 def keep_one_node(sim: Sim) -> None:

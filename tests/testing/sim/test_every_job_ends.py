@@ -25,7 +25,7 @@ CASES = [
 
 def test_every_job_of_a_drawn_service_ends() -> None:
     scenario = Path(__file__).with_name("every_job_ends.py")
-    assert_pass(play(scenario, extent([2, 11], range(20)), [], 1))
+    assert_pass(play(scenario, extent([2, 9, 11], range(20)), [], 1))
 
 
 @pytest.fixture(scope="module")
