@@ -15,6 +15,7 @@ from cute_logger.client.models.conditions import Unchanged
 from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.record import Record
 from cute_logger.common.partitions import public_name, stored_name
+from cute_logger.replication.state.settings import has_free_keys
 
 from ...admin.selection import required_topics
 from ..reading.gaps import pages_skipping_gaps
@@ -42,9 +43,10 @@ class OtherWriters:
         self._busy: set[str] = set()
         """The partitions that others have written, and whose appends have conditions on keys."""
         self._has_others = False
+        self._has_free_keys = has_free_keys(partitions[0].config)
         self._keys_max = min(_CONDITIONS_MAX, _LOOK_UPS_MAX // len(partitions))
         self._database = sqlite3.connect("")
-        self._database.execute("CREATE TABLE written (key BLOB PRIMARY KEY)")
+        self._database.execute("CREATE TABLE written (scope TEXT, key BLOB, UNIQUE (scope, key))")
 
     async def append(self, name: str, records: Sequence[Record]) -> tuple[int, int]:
         """Append the first records, except those whose keys others have written.
@@ -58,7 +60,7 @@ class OtherWriters:
         while True:
             if name in self._busy:
                 records = records[: self._keys_max]
-            wanted = [each for each in records if not self._is_written(each.key)]
+            wanted = [each for each in records if not self._is_written(name, each.key)]
             try:
                 if wanted:
                     await self._produce(name, wanted)
@@ -115,15 +117,20 @@ class OtherWriters:
             return
         pages = pages_skipping_gaps(self._client.read_pages, public_name(name), start, end)
         async for page in pages:
-            keys = ((each.key,) for each in page.records)
-            self._database.executemany("INSERT OR IGNORE INTO written VALUES (?)", keys)
+            keys = ((self._scope_of(name), each.key) for each in page.records)
+            self._database.executemany("INSERT OR IGNORE INTO written VALUES (?, ?)", keys)
         self._seen[name] = end
         self._busy.add(name)
         self._has_others = True
 
-    def _is_written(self, key: bytes | None) -> bool:
-        query = "SELECT 1 FROM written WHERE key = ?"
-        return bool(self._has_others and self._database.execute(query, (key,)).fetchone())
+    def _is_written(self, name: str, key: bytes | None) -> bool:
+        query = "SELECT 1 FROM written WHERE scope = ? AND key = ?"
+        values = self._scope_of(name), key
+        return bool(self._has_others and self._database.execute(query, values).fetchone())
+
+    def _scope_of(self, name: str) -> str:
+        """Return the topic or partition within which a partition's keys are the same keys."""
+        return name if self._has_free_keys else self._topic
 
     def close(self) -> None:
         self._database.close()

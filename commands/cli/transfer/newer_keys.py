@@ -20,6 +20,7 @@ from cute_logger.client.models.descriptions import StreamInfo
 from cute_logger.client.record import Record
 from cute_logger.common.partitions import public_name
 from cute_logger.common.units import quote_short
+from cute_logger.replication.state.settings import has_free_keys
 
 from ...backup.location import BackupLocation
 from ...history.catalog import Catalog, Commit, HistoryError
@@ -66,6 +67,7 @@ class NewerKeys:
         """`chains` has the commits of each partition that history has, by number."""
         self._partitions = partitions
         self._chains = [chains.get(number, ()) for number in range(len(partitions))]
+        self._has_free_keys = has_free_keys(partitions[0].config)
         self._ends = RestoreEnds(partitions, self._chains, given_ends)
         self._database = sqlite3.connect("")
         self._database.execute(_SCHEMA)
@@ -161,6 +163,8 @@ class NewerKeys:
         state: State = "missing"
         doubtful = None
         for row in map(_Row._make, rows):
+            if self._has_free_keys and row.partition != partition % len(self._partitions):
+                continue
             doubt = end.doubts[row.partition]
             if row.offset < doubt.start:
                 if end.is_same_log and row.partition == partition and row.offset >= record.offset:

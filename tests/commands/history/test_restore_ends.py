@@ -321,6 +321,23 @@ async def test_imported_record_of_another_partition_is_no_conflict(
     assert (await stored(site), await stored(site, "logs@1")) == ("a=old", "b=new a=lost")
 
 
+async def test_without_a_partitioner_writes_outdate_only_their_own_partition(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await recreate_as_topic(site)
+    await site.log.alter_stream("logs", {"partitioner": "none"})
+    await back_up(site)
+    for partition in 0, 1:
+        await put(site, "a=lost b=lost", partition)
+    await site.copy()
+    await restore_stream(site)
+    await put(site, "a=new", partition=1)
+    await site.copy("--new-generation")
+    write_once_before_appends(monkeypatch, [("logs@0", "b")])
+    assert (await import_lost(site))["outdated"] == 2
+    assert (await stored(site), await stored(site, "logs@1")) == ("b=new a=lost", "a=new b=lost")
+
+
 async def test_import_beside_a_writer_stays_within_the_limit_of_look_ups(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
