@@ -11,7 +11,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from contextvars import Context
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 from weakref import WeakKeyDictionary
 
 from ...common.partitioners import Partitioner
@@ -28,7 +28,8 @@ from ..model.types import UNROUTED, StreamConfig
 from ..runtime import clock
 from ..state import settings
 from ..state.commands import AlterStream, Command
-from ..state.key_marks import ROUTED_KEYS, KeyStage, key_stage, stage_mark
+from ..state.kafka.transaction import OpenTransaction
+from ..state.key_marks import ROUTED_KEYS, KeyStage, key_stage, routed_by, stage_mark
 from ..state.machine import StateMachine
 from ..state.stream import Stream
 from .key_placement import KeyScan, MisplacedRecord
@@ -44,6 +45,9 @@ PAUSE_FACTOR: Final = 20
 LISTED_MAX: Final = 20
 _TRANSACTION_POLL_S: Final = 0.1
 _MARK_TIMEOUT_S: Final = 10.0
+
+_Transactions: TypeAlias = dict[int, OpenTransaction]
+"""Open Kafka transactions, by their producer's id."""
 
 
 class SameSettings(SameStream):
@@ -192,17 +196,20 @@ class KeyChecks:
         config, guard = first.config, SameSettings(partitions, self._machine)
         partitioner, stage = settings.partitioner_of(config), key_stage(config, count)
         assert partitioner is not None
-        if stage is KeyStage.REFUSING:
-            await self._wait_for_transactions(partitions)
-        async with self._turns:
-            extents, began = self._extents(first.name), clock.now()
-            scan = self.scan_of(partitions, partitioner)
-            found, cause = await self._next_stage(scan, partitions, stage)
-            pause_until = clock.now() + PAUSE_FACTOR * (clock.now() - began)
+        holding = self._holding_transactions(partitions) if stage is KeyStage.REFUSING else {}
+        while True:
+            async with self._turns:
+                extents, began = self._extents(first.name), clock.now()
+                scan = self.scan_of(partitions, partitioner)
+                found, cause = await self._next_stage(scan, partitions, stage)
+                pause_until = clock.now() + PAUSE_FACTOR * (clock.now() - began)
+            if found is KeyStage.SPLIT or not holding:
+                break
+            holding = await self._wait_for_an_end(holding)
         if found is not stage:
-            changes = stage_mark(found, count)
-            if found is KeyStage.REFUSING:
-                changes[ROUTED_KEYS] = partitioner
+            # A hash that the keys do not fit has yet to pass the check of its first routed key.
+            routed = routed_by(config) if found is KeyStage.SPLIT else None
+            changes = {ROUTED_KEYS: routed or partitioner, **stage_mark(found, count)}
             if not await self.mark(first.name, partitioner, changes, guard, _MARK_TIMEOUT_S):
                 return
             _log_stage(first.name, found, cause)
@@ -225,15 +232,22 @@ class KeyChecks:
             return KeyStage.SPLIT, cause
         return KeyStage.SETTLED if is_refusing else KeyStage.REFUSING, None
 
-    async def _wait_for_transactions(self, partitions: Sequence[Stream]) -> None:
-        """Wait for the end of the Kafka transactions that hold batches for the topic now."""
+    def _holding_transactions(self, partitions: Sequence[Stream]) -> _Transactions:
+        """Return the open Kafka transactions that hold batches for the topic."""
         names, table = {each.name for each in partitions}, self._machine.open_transactions
-        holding = {
+        return {
             producer: transaction
             for producer, transaction in table.by_producer.items()
             if not names.isdisjoint([*transaction.staged, *(a.stream for a in transaction.appends)])
         }
-        while any(table.by_producer.get(producer) is each for producer, each in holding.items()):
+
+    async def _wait_for_an_end(self, holding: _Transactions) -> _Transactions:
+        """Wait until any of the transactions has ended, and return those that are still open."""
+        while True:
+            current = self._machine.open_transactions.by_producer
+            left = {key: each for key, each in holding.items() if current.get(key) is each}
+            if len(left) < len(holding):
+                return left
             await asyncio.sleep(_TRANSACTION_POLL_S)
 
     async def mark(
