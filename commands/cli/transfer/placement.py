@@ -7,6 +7,7 @@ topic is compacted and has a partitioner, or with `--by-key`.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from math import inf
 from time import monotonic
 from typing import NamedTuple
@@ -42,6 +43,7 @@ class Placement:
         self._stream = stream
         self._first = stored_name(stream)
         self._has_latest_state = False
+        self._has_routed = False
         self._named_route: Route | None = None
         """The route that overrides the partitions which keyed lines name."""
         self._route: Route | None = None
@@ -89,7 +91,10 @@ class Placement:
         named = self.named_by(source)
         if source is not None:
             route = self._named_route
-            if key is None or route is None or route.partition_for(key) == named:
+            if key is None or route is None:
+                return named
+            if route.partition_for(key) == named:
+                await self._begin_routing()
                 return named
         elif not self.is_topic:
             await self._look_for_partitions()
@@ -109,6 +114,13 @@ class Placement:
         self.is_topic = await is_topic(self._client, self._stream)
         if not self.is_topic:
             self._expires_at = monotonic() + REFRESH_S
+
+    async def _begin_routing(self) -> None:
+        """Have a compacted topic refuse misplaced keys, although no line has needed its route."""
+        if not self._has_routed and not self.returns_lost:
+            self._has_routed = True
+            with suppress(PartitionRequired):  # it has some already, and the line adds none
+                await key_route(self._client, self._stream)
 
     async def _refresh_route(self) -> None:
         """Request the route as a producer does, which fixes the topic's partitioner."""
@@ -138,7 +150,7 @@ class EmptyTopic(NamedTuple):
     is_undecided: bool
     """True if neither the topic nor the user has chosen a partitioner."""
     has_own_hash: bool
-    """True if the user has chosen one for this import."""
+    """True if the user has chosen one for this import that is not the topic's."""
 
     def partition_for(self, key: bytes | None, source: str | None) -> str:
         """Return the key's partition. A record without a key keeps the number of its source."""
@@ -188,7 +200,7 @@ async def require_empty(
         Route(chosen or DEFAULT_PARTITIONER, [*partitions]),
         partitions,
         is_undecided=is_topic and chosen is None,
-        has_own_hash=partitioner is not None,
+        has_own_hash=partitioner not in (None, setting),
     )
 
 
