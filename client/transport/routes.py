@@ -194,21 +194,29 @@ class Routes:
         if known.route != route:
             known.route = None
 
-    async def look_up(self, topic: str, deadline: float) -> Route:
-        """Request the leader's route. This fixes the topic's partitioner if the token may write."""
+    async def look_up(self, topic: str, deadline: float, *, for_appends: bool = True) -> Route:
+        """Request the leader's route. This fixes the topic's partitioner if the token may write.
+
+        Without `for_appends`, a compacted topic does not begin to refuse misplaced keys.
+        """
         try:
-            route = await self._request("POST", topic, deadline)
+            route = await self._request("POST", topic, deadline, for_appends)
         except Forbidden:
             return await self._request("GET", topic, deadline)
         self.note(topic, route)
         return route
 
-    async def _request(self, method: str, topic: str, deadline: float) -> Route:
+    async def _request(
+        self, method: str, topic: str, deadline: float, for_appends: bool = True
+    ) -> Route:
         # Not `writes`: whatever its outcome, no record has been sent.
         call = Call(
             method,
             partitioner_path(topic),
-            {"consistency": "local" if method == "GET" else None},
+            {
+                "consistency": "local" if method == "GET" else None,
+                "for_appends": None if for_appends else 0,
+            },
             leader_first=True,
             tells_timeout=method == "POST",
             hedge="write" if method == "POST" else None,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import threading
 from typing import Any
 
@@ -17,6 +18,7 @@ from cute_logger.replication.model.types import Append, Receipt
 from cute_logger.replication.state.key_marks import KeyStage, fitting_mark, key_stage
 from cute_logger.storage.batches.record import Record as StoredRecord
 from cute_logger.storage.batches.record import encode_records
+from support.command import cute_here
 from support.kafka import KafkaEnd, kafka, of, one
 from support.kafka_batches import kafka_batch
 from support.waiting import DEADLINE_S, until
@@ -249,6 +251,36 @@ async def test_open_transaction_delays_the_end_of_the_check(node) -> None:
         assert await kafka_send(end, 2, KEYS[1], value=None) == 0
 
 
+async def test_open_transaction_delays_no_tombstone_of_a_misplaced_value(node) -> None:
+    await create_topic(node, **COMPACTED)
+    async with kafka(node.config.http) as end:
+        ending, staying = await register(end, "till"), await register(end, "other")
+        assert await kafka_send(end, 2, KEYS[1], (*ending, 0), **TILL) == 0
+        assert await kafka_send(end, 0, KEYS[0], (*staying, 0), transactional_id="other") == 0
+        await append(node, "orders", keyed(KEYS[1]))
+        assert await end_transaction(end, ending) == 0
+        await reach(node, KeyStage.SPLIT)
+        assert await kafka_send(end, 2, KEYS[1], value=None) == 0
+
+
+async def test_staged_transaction_is_checked(node) -> None:
+    await create_topic(node, **COMPACTED)
+    large = b"v" * 900_000
+    async with kafka(node.config.http) as end:
+        producer, sequences = await register(end, "till"), itertools.count()
+
+        async def send(key: str) -> int:
+            stamp = (*producer, next(sequences))
+            return await kafka_send(end, 2, key, stamp, value=large, **TILL)
+
+        while not node.replica._engine.machine.staging_streams:
+            assert await send(KEYS[2]) == 0
+        assert await send(KEYS[1]) == 0
+        await append(node, "orders", keyed(KEYS[1]))
+        assert await end_transaction(end, producer) == 0
+    await reach(node, KeyStage.SPLIT)
+
+
 async def test_empty_topic_refuses_by_its_new_number_of_partitions(node) -> None:
     await create_topic(node, **COMPACTED)
     await node.call("POST", f"{STREAM}/partitioner", status=200)
@@ -282,6 +314,38 @@ async def test_topic_that_only_kafka_writes_loses_its_tombstones(node, log) -> N
             assert await kafka_send(end, 2, KEYS[1], value=value) == 0
     await compact(node, log, "orders")
     assert (await tombstone_count(log), stage_of(node)) == (0, None)
+
+
+async def test_look_up_of_a_partition_routes_no_key(entry, leader) -> None:
+    await create_topic(entry, **COMPACTED)
+    async with AsyncClient([entry.config.http_url]) as log:
+        assert await log.partition("orders", KEYS[1]) == "orders@1"
+        assert (await get(leader, STREAM))["config"]["partitioner"] == "murmur2"
+        async with kafka(leader.config.http) as end:
+            assert await kafka_send(end, 2, KEYS[1]) == 0
+        assert stage_of(leader) is None
+        await log.trim("orders@2", 1)
+        await log.produce("orders", "v", key=KEYS[1])
+    await misplaced(entry, "orders@2", keyed(KEYS[1]))
+
+
+@pytest.mark.parametrize("options", [[], ["--by-key", "--partitioner=murmur2"]])
+async def test_import_routes_keys_that_name_their_own_partitions(node, options) -> None:
+    await create_topic(node, partitioner="murmur2", **COMPACTED)
+    rows = ({"stream": f"old@{at}", "key": key, "value": "v"} for at, key in enumerate(KEYS))
+    text = "".join(f"{json.dumps(row)}\n" for row in rows).encode()
+    done = await cute_here(
+        "--server", node.config.http_url, "import", "orders", *options, stdin=text
+    )
+    assert (done.code, ends(node)) == (0, [1, 1, 1])
+    await misplaced(node, "orders@2", keyed(KEYS[1]))
+
+
+async def test_command_that_names_the_topics_hash_routes_keys(node, shell) -> None:
+    await create_topic(node, partitioner="murmur2", **COMPACTED)
+    done = await shell(f"produce orders --key {KEYS[1]} --value v --by-key --partitioner murmur2")
+    assert (done.code, ends(node)) == (0, [0, 1, 0])
+    await misplaced(node, "orders@2", keyed(KEYS[1]))
 
 
 async def test_split_topic_keeps_its_tombstones_until_it_is_repaired(node, log, shell) -> None:
@@ -350,6 +414,18 @@ async def test_mark_of_an_earlier_level_is_checked_again(node, monkeypatch, is_s
     await reach(node, KeyStage.SPLIT if is_split else KeyStage.CHECKED)
 
 
+async def test_split_topic_of_an_earlier_level_has_routed_for_good(node) -> None:
+    await create_topic(node, **COMPACTED)
+    await append(node, "orders@2", keyed(KEYS[1]))
+    marks = {"partitioner": "murmur2", **fitting_mark("murmur2", 3)}
+    await node.replica.writes.alter_stream("orders", marks, timeout_s=DEADLINE_S)
+    await reach(node, KeyStage.SPLIT)
+    for policy in "delete", "compact":
+        await alter(node, config={"cleanup.policy": policy})
+    await append(node, "orders", keyed(KEYS[1], value=None))
+    await reach(node, KeyStage.SPLIT)
+
+
 async def test_held_level_refuses_no_key_and_keeps_tombstones(start_node) -> None:
     node = await start_node(feature_level_max=10)
     async with AsyncClient([node.config.http_url]) as log:
@@ -362,6 +438,42 @@ async def test_held_level_refuses_no_key_and_keeps_tombstones(start_node) -> Non
         for change in log.alter_stream, log.create_stream:
             with pytest.raises(InvalidRequest, match="feature level 11"):
                 await change("orders", {"partitioner": "none"})
+
+
+# ---- what clients see
+
+
+async def test_marks_are_no_settings(node) -> None:
+    await create_checked(node)
+    await node.call("PUT", STREAM, status=200, json={"partitions": 3, "config": COMPACTED})
+    for path in STREAM, f"{STREAM}@1", "/v1/streams":
+        assert "partitioner." not in str(await get(node, path))
+    topic = {"type": 2, "name": "orders"}
+    async with kafka(node.config.http) as end:
+        asked = {"wants_synonyms": False, "wants_help": False}
+        described = await end.ask(
+            "DescribeConfigs", resources=[topic | {"settings": None}], **asked
+        )
+        assert ("cleanup.policy" in str(described), "partitioner" in str(described)) == (1, 0)
+        settings = [{"name": "cleanup.policy", "value": "compact"}]
+        resources = [topic | {"settings": settings}]
+        altered = await end.ask("AlterConfigs", resources=resources, only_check=False)
+        assert altered["resources"][0]["error"] == 0
+    assert stage_of(node) is KeyStage.CHECKED
+
+
+async def test_token_sees_only_its_own_split_topics(start_node, tmp_path) -> None:
+    (root := tmp_path / "root").touch(mode=0o600)
+    root.write_text("r" * 40)
+    node = await start_node(root_token_file=str(root))
+    node.http.headers["Authorization"] = f"Bearer {'r' * 40}"
+    await create_split(node)
+    await until(lambda: node.replica.status.split_topics)
+    for name, expected in ("orders", {"orders": "murmur2"}), ("other", {}):
+        body = {"name": name, "role": "read", "streams": [name], "groups": ["*"]}
+        token = (await node.call("POST", "/v1/tokens", status=200, json=body))["token"]
+        async with AsyncClient([node.config.http_url], token=token) as log:
+            assert (await log.cluster()).split_topics == expected
 
 
 # ---- partitioner=none
