@@ -28,6 +28,8 @@ from ...replication.state.settings import (
     SEGMENT_MS,
     conflicting_setting,
     forbidden_change,
+    has_compact_policy,
+    partitioner_of,
     with_segment_default,
 )
 from .calls import Checks, Effort, Outcome, apply_each, map_concurrently
@@ -78,6 +80,19 @@ class StreamPlan:
     @property
     def new_values(self) -> StreamConfig:
         return {change.setting: change.new for change in self.changes}
+
+    @property
+    def is_compacted(self) -> bool:
+        """True if the existing stream is compacted after the changes."""
+        return has_compact_policy({**self.partitions[0].config, **self.new_values})
+
+    @property
+    def moves_keys(self) -> bool:
+        """True if a topic with records gets another hash in place of its own."""
+        if len(self.partitions) < 2 or partitioner_of(self.new_values) is None:
+            return False
+        has_records = any(each.log_start_offset < each.high_watermark for each in self.partitions)
+        return has_records and partitioner_of(self.partitions[0].config) is not None
 
 
 def value_text(setting: str, value: int | str | bool) -> str:

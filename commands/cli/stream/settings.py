@@ -279,6 +279,7 @@ def _warn(plans: list[StreamPlan]) -> None:
     for plan in plans:
         if plan.partitions and plan.will_change:
             _warn_of_idle_deletion(plan)
+            _warn_of_new_hash(plan)
 
 
 def _warn_of_idle_deletion(plan: StreamPlan) -> None:
@@ -292,6 +293,15 @@ def _warn_of_idle_deletion(plan: StreamPlan) -> None:
         f"warning: {plan.name} will be deleted, with its groups' positions, once it has been empty"
         f" and unused for {approx_duration(idle_ms)}{'; it is empty now' if is_empty else ''}"
     )
+
+
+def _warn_of_new_hash(plan: StreamPlan) -> None:
+    if not plan.moves_keys:
+        return
+    effect = "new records can overtake them at Kafka's consumers"
+    if plan.is_compacted:
+        effect = "unless they fit the new hash, appends with keys by the topic's name are refused"
+    print_note(f"warning: {plan.name}: keys move, and their records stay behind: {effect}")
 
 
 def _note_if_nothing_is_removed(plans: list[StreamPlan]) -> None:

@@ -54,11 +54,13 @@ class OtherInput(CannotResume):
 class PlacedOtherwise(CannotResume):
     """An earlier import has put some of the input's records into other partitions."""
 
-    def __init__(self, topic: str) -> None:
+    def __init__(self, partition: str) -> None:
+        """`partition` is the one in which it may have put them all."""
+        name = public_name(partition)
         super().__init__(
-            f"an earlier import into {topic} has put some of these records into other partitions"
-            " than they get now, and cannot be resumed. Import into a new topic; or, if it has used"
-            f" only the first partition, continue it with the name {public_name(topic)}"
+            f"an earlier import into {topic_of(name)} has put some of these records into other"
+            " partitions than they get now, and cannot be resumed. Import into a new topic; or, if"
+            f" it has used only {name}, continue it with that name"
         )
 
 
@@ -205,7 +207,7 @@ class Target:
         divided its lines differently, and its offsets mean nothing here.
         """
         if stored_name(receipt.stream) != self._stream:
-            raise PlacedOtherwise(topic_of(self._stream))
+            raise PlacedOtherwise(receipt.stream)
         return receipt
 
     def add(self, record: Record, said: bytes, size: int) -> None:

@@ -156,7 +156,7 @@ async def test_import_refuses_the_receipt_of_another_partition(client, shell) ->
     await shell("import t@1", line)
     await client.alter_stream("t", partitions=4)
     done = await shell("import t@3", line)
-    assert (done.code, "an earlier import into t@1" in done.stderr) == (1, True)
+    assert (done.code, "has used only t@1" in done.stderr) == (1, True)
 
 
 @pytest.mark.parametrize(("count", "key_count"), [(2, 40), (7, 40), (4, 6)])

@@ -248,3 +248,13 @@ async def test_other_ways_to_ask_name_the_option(client, shell) -> None:
         done = await shell(f"stream {line}")
         assert (done.code, words in done.stderr) == (code, True), done
     assert await count(client) == 1
+
+
+async def test_another_hash_gets_a_warning_once_the_topic_has_records(client, shell) -> None:
+    await client.create_stream("orders", {"partitioner": "murmur2"}, partitions=3)
+    line = "stream alter orders --config partitioner=crc32 --dry-run"
+    assert "warning" not in (await shell(line)).stderr
+    await client.produce("orders", "v", key="k")
+    assert "keys move, and their records stay behind: new records" in (await shell(line)).stderr
+    compacted = await shell(f"{line} --config cleanup.policy=compact")
+    assert "appends with keys by the topic's name are refused" in compacted.stderr
