@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict, defaultdict
 from collections.abc import Collection
 from functools import partial
 from heapq import heappop, heappush
@@ -128,8 +129,8 @@ class TopicAppends:
         self._lifetime = lifetime
         self.numbers = count()
         """The numbers of the calls, in their order."""
-        self.unrouted: dict[int, str] = {}
-        """The stream of each unrouted call, by ascending number.
+        self.unrouted = defaultdict[str, OrderedDict[int, bool]](OrderedDict)
+        """The ascending numbers of each stream's unrouted calls, all mapped to True.
 
         `produce` keeps it itself, since two more calls would slow the appends to plain streams.
         """
@@ -150,7 +151,8 @@ class TopicAppends:
         if (queue := self.queues.get(topic)) is None:
             queue = self.queues[topic] = _Queue()
         queue.call_count += 1
-        self.unrouted.pop(call.number, None)
+        if topic in self.unrouted:
+            self.unrouted[topic].pop(call.number, False)
         try:
             return await self._append_in_turn(topic, queue, call)
         finally:
@@ -197,12 +199,8 @@ class TopicAppends:
 
     def _is_next(self, topic: str, queue: _Queue, call: RoutedCall) -> bool:
         """Return whether no earlier call waits for a route, or may yet need one."""
-        if call is not queue.first():
-            return False
-        for number, stream in self.unrouted.items():
-            if stream == topic or number > call.number:
-                return number > call.number
-        return True
+        unrouted = self.unrouted.get(topic)
+        return call is queue.first() and (not unrouted or next(iter(unrouted)) > call.number)
 
     def _release(self, topic: str, queue: _Queue, route: Route | None) -> None:
         """Release the first call, and the next ones that may use `route`."""

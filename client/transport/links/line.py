@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from time import monotonic
 
 from ...errors import Unavailable
@@ -21,8 +22,11 @@ class Line:
     """Calls, by their numbers. Unlike a lock, it wakes all that may pass in one iteration."""
 
     def __init__(self) -> None:
-        self._places: dict[int, asyncio.Future[None] | None] = {}
-        """The calls in their order, each with a future once it waits."""
+        self._places: OrderedDict[int, asyncio.Future[None] | None] = OrderedDict()
+        """The calls in their order, each with a future once it waits.
+
+        A dict would scan the places of all calls that have left, to find the first one.
+        """
 
     def __len__(self) -> int:
         return len(self._places)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sys
 from collections.abc import AsyncIterator
 
 import pytest
@@ -16,6 +17,7 @@ from cute_logger import (
     Record,
     UnknownStream,
 )
+from cute_logger.client.producer import topic_appends
 from cute_logger.client.transport import routes
 from cute_logger.client.transport.endpoints import Endpoints
 from cute_logger.common.partitioners import partition_of
@@ -184,6 +186,29 @@ async def test_append_by_the_bare_name_is_routed_before_later_ones(log, admin, m
     may_go.set()
     await asyncio.gather(held, later)
     assert await values_of(admin, "k") == [b"held", b"later"]
+
+
+async def test_appends_to_other_streams_add_no_work_for_a_topic(log, may_go) -> None:
+    await log.create_stream("plain")
+    await log.produce("t", "old", key="k")
+    held = asyncio.gather(*(log.produce("plain", "held") for _ in range(500)))
+    await asyncio.sleep(0)
+    lines, former = [], sys.gettrace()
+
+    def count_lines(frame, *_):
+        if frame.f_code.co_filename != topic_appends.__file__:
+            return None
+        lines.append(frame.f_lineno)
+        return count_lines
+
+    sys.settrace(count_lines)
+    try:
+        await log.produce("t", "new", key="k")
+    finally:
+        sys.settrace(former)
+        may_go.set()
+    await held
+    assert 0 < len(lines) < 500
 
 
 async def test_appends_keep_their_order_while_the_connection_opens(log, admin) -> None:
