@@ -254,7 +254,7 @@ class Rounds:
         if not (stored.is_matched or self._differs(stored) or is_last):
             return False
         self._stored = None
-        is_shorter_input = not stored.others
+        is_shorter_input = stored.is_beginning and not self._differs(stored)
         if (stored.is_matched or is_shorter_input) and await self._has_removed_lines(stored):
             await self._skip(stored)
         else:

@@ -52,6 +52,8 @@ class StoredRound:
         self.compared_count = 0
         self.is_contradicted = False
         """True if the last of `others` differs from a record that should have been its own."""
+        self._has_gaps = False
+        """True once a batch has had a line after one of `others`."""
         self._unmatched_count = sum(len(batch.offsets) for batch in batches.values())
         self._unmatched = defaultdict[bytes | str, deque[tuple[str, Record]]](deque)
         """The records of whole batches by key; those without a key by partition."""
@@ -64,6 +66,13 @@ class StoredRound:
         """Whether each stored record has a line."""
         return not self._unmatched_count
 
+    @property
+    def is_beginning(self) -> bool:
+        """Whether the lines so far are the round's first, including those of batches it lacks."""
+        if any(line.partition in self.batches for line in self.others):
+            return False
+        return self._has_gaps or not self.others
+
     def compare(self, line: Line) -> None:
         """Take the input's next line."""
         self.compared_count += 1
@@ -73,6 +82,7 @@ class StoredRound:
         else:
             self.lines[name].append(line)
             self._unmatched_count -= 1
+            self._has_gaps = bool(self.others)
 
     def _batch_of(self, line: Line) -> str | None:
         key = line.record.key

@@ -186,6 +186,16 @@ async def test_other_input_with_the_same_first_line_is_appended_whole(topic: Top
     assert by_key(await topic.rows()) == by_key(first + other)
 
 
+async def test_input_that_breaks_off_within_an_interrupted_round_is_resumed(topic: Topic) -> None:
+    await topic.create()
+    rows = [(key, "v") for key in KEYS]
+    with failing_appends([1, 2]):
+        await topic.run(lines(rows), code=1)
+    await topic.run(lines(rows[:30]))
+    assert b"imported 0" not in (await topic.run(lines(rows))).stdout
+    assert by_key(await topic.rows()) == by_key(rows)
+
+
 async def test_records_are_recognized_however_their_lines_spell_them(topic: Topic) -> None:
     await topic.create(**COMPACTED, partitioner="murmur2")
     shapes = [
