@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import binascii
 import json
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -15,6 +15,9 @@ from cute_logger.common.partitions import stored_name
 
 from ...formats.columns import FIELDS
 from ...formats.kcat import parse_kcat_line
+
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False)
+"""`json.dumps` would create one for each line."""
 
 
 class InvalidRecord(ValueError):
@@ -33,7 +36,7 @@ def _parse_object(line: bytes) -> tuple[dict[str, Any], bytes]:
             _stringify_fields(shape, line)
             if isinstance(source := shape.get("stream"), str):
                 shape["stream"] = stored_name(source)  # as in the lines of earlier imports
-        encoded = json.dumps(shape, ensure_ascii=False).encode() + b"\n"
+        encoded = _ENCODER.encode(shape).encode() + b"\n"
     except json.JSONDecodeError as error:
         raise InvalidRecord(f"invalid JSON at character {error.pos + 1}") from error
     except RecursionError as error:
