@@ -129,15 +129,23 @@ class TopicAppends:
         self._lifetime = lifetime
         self.numbers = count()
         """The numbers of the calls, in their order."""
-        self.unrouted = defaultdict[str, OrderedDict[int, bool]](OrderedDict)
-        """The ascending numbers of each stream's unrouted calls, all mapped to True.
-
-        `produce` keeps it itself, since two more calls would slow the appends to plain streams.
-        """
+        self.unrouted = defaultdict[str, OrderedDict[int, None]](OrderedDict)
+        """The ascending numbers of each stream's unrouted calls, which `produce` adds."""
         self.queues: dict[str, _Queue] = {}
 
     def __contains__(self, stream: str) -> bool:
         return stream in self.queues or stream in self._routes
+
+    def remove_unrouted(self, stream: str, number: int) -> None:
+        """Stop holding back the later calls, since this one has ended or waits for a route."""
+        numbers = self.unrouted.get(stream)
+        if numbers is None or number not in numbers:
+            return
+        del numbers[number]
+        if not numbers:
+            del self.unrouted[stream]
+        if stream in self.queues:
+            self.queues[stream].wake_first()
 
     async def append(self, topic: str, call: RoutedCall) -> Receipt:
         """Append a batch to the partition of its keys.
@@ -151,8 +159,7 @@ class TopicAppends:
         if (queue := self.queues.get(topic)) is None:
             queue = self.queues[topic] = _Queue()
         queue.call_count += 1
-        if topic in self.unrouted:
-            self.unrouted[topic].pop(call.number, False)
+        self.remove_unrouted(topic, call.number)
         try:
             return await self._append_in_turn(topic, queue, call)
         finally:
