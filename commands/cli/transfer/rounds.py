@@ -254,7 +254,7 @@ class Rounds:
         if not (stored.is_matched or self._differs(stored) or is_last):
             return False
         self._stored = None
-        is_shorter_input = stored.is_beginning and not self._differs(stored)
+        is_shorter_input = not stored.others
         if (stored.is_matched or is_shorter_input) and await self._has_removed_lines(stored):
             await self._skip(stored)
         else:
@@ -324,7 +324,7 @@ class Rounds:
     async def _diverge(self, stored: StoredRound) -> None:
         """Choose another key for the round, because another input has had the same beginning.
 
-        Raises CannotResume if that may have been this input, under another route.
+        Raises CannotResume if that may have been this input, under another route or complete.
         """
         if self._counted:
             raise OtherInput(self._topic)
@@ -336,6 +336,8 @@ class Rounds:
                     " retention has removed records that would show where it ended. Use --again to"
                     " append all records after the existing ones, or a new topic"
                 )
+        if not (stored.is_matched or self._differs(stored)) and stored.may_lack_others:
+            raise OtherInput(self._topic)  # or the same one, cut off in an interrupted round
         single_key = f"{self._key}-{self._end_of_single_batch().idempotency_key}"
         if await find_receipt(self._client, public_name(self._topic), single_key):
             self._key = single_key

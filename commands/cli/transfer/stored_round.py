@@ -67,11 +67,13 @@ class StoredRound:
         return not self._unmatched_count
 
     @property
-    def is_beginning(self) -> bool:
-        """Whether the lines so far are the round's first, including those of batches it lacks."""
-        if any(line.partition in self.batches for line in self.others):
-            return False
-        return self._has_gaps or not self.others
+    def may_lack_others(self) -> bool:
+        """Whether `others` lie among the round's lines, and could be those of unstored batches."""
+        has_moved = any(
+            line.partition != name for name, lines in self.lines.items() for line in lines
+        )
+        is_outside = all(line.partition not in self.batches for line in self.others)
+        return self._has_gaps and (has_moved or is_outside)
 
     def compare(self, line: Line) -> None:
         """Take the input's next line."""

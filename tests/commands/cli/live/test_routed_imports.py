@@ -186,14 +186,25 @@ async def test_other_input_with_the_same_first_line_is_appended_whole(topic: Top
     assert by_key(await topic.rows()) == by_key(first + other)
 
 
-async def test_input_that_breaks_off_within_an_interrupted_round_is_resumed(topic: Topic) -> None:
+@pytest.mark.parametrize("partitions", [4, 5])
+async def test_input_that_ends_within_an_interrupted_round_is_refused(topic, partitions) -> None:
     await topic.create()
     rows = [(key, "v") for key in KEYS]
     with failing_appends([1, 2]):
         await topic.run(lines(rows), code=1)
-    await topic.run(lines(rows[:30]))
-    assert b"imported 0" not in (await topic.run(lines(rows))).stdout
+    await topic.log.alter_stream("t", partitions=partitions)
+    assert "Use its own input" in (await topic.run(lines(rows[:30]), code=1)).stderr
+    await topic.run(lines(rows))
     assert by_key(await topic.rows()) == by_key(rows)
+
+
+async def test_shorter_input_with_another_line_is_appended_whole(topic: Topic) -> None:
+    await topic.create()
+    first = [(key, "v") for key in KEYS]
+    other = [first[0], ("new", "v"), *first[1:30]]
+    for rows in first, other:
+        await topic.run(lines(rows))
+    assert by_key(await topic.rows()) == by_key(first + other)
 
 
 async def test_records_are_recognized_however_their_lines_spell_them(topic: Topic) -> None:
