@@ -123,12 +123,13 @@ class _Queue:
 class TopicAppends:
     """A client's appends by the names of topics, between their calls and the pool of producers."""
 
+    numbers = count()
+    """The numbers of the calls, in their order. It cannot be copied, so clients share it."""
+
     def __init__(self, routes: Routes, pool: ProducerPool, lifetime: Lifetime) -> None:
         self._routes = routes
         self._pool = pool
         self._lifetime = lifetime
-        self.numbers = count()
-        """The numbers of the calls, in their order."""
         self.unrouted = defaultdict[str, OrderedDict[int, None]](OrderedDict)
         """The ascending numbers of each stream's unrouted calls, which `produce` adds."""
         self.queues: dict[str, _Queue] = {}
