@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 from time import monotonic
@@ -16,8 +17,9 @@ from typing import Final, Literal
 import msgspec
 
 from ...common.partitioners import DEFAULT_PARTITIONER, Partitioner, hash_keys, partition_of
+from ...common.partitions import topic_of
 from ...common.routes import ADDED_PARTITIONS, CHANGED_ROUTE
-from ..errors import Forbidden, PartitionRequired, Unavailable, UnknownStream
+from ..errors import CuteError, Forbidden, PartitionRequired, Unavailable, UnknownStream
 from ..models.decoding import Decoder
 from ..partitions import partition_required
 from ..protocol import wire
@@ -110,6 +112,8 @@ class _Topic(msgspec.Struct):
     """Id of the cluster that has given the route."""
     lock: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
     """Held during a request for the route, which concurrent appends share."""
+    begun_id: str | None = None
+    """Id of the route that `begin_routing` has got."""
 
 
 class Routes:
@@ -120,6 +124,8 @@ class Routes:
         self._topics: dict[str, _Topic] = {}
         self._read_topics: set[str] = set()
         """The names whose reads by offset nodes have refused."""
+        self.looked_up: set[str] = set()
+        """The partitions whose next append must be followed by `begin_routing`."""
 
     def __contains__(self, stream: str) -> bool:
         return stream in self._topics
@@ -193,6 +199,25 @@ class Routes:
         known = self.add(topic)
         if known.route != route:
             known.route = None
+
+    def note_look_up(self, topic: str, route: Route, partition: str) -> None:
+        """Remember that the program has been told a key's partition, and may append it there."""
+        known = self.add(topic)
+        if route.is_compacted and route != known.route and route.id not in (None, known.begun_id):
+            if len(self.looked_up) >= TOPICS_MAX:
+                self.looked_up.clear()
+            self.looked_up.add(partition)
+
+    async def begin_routing(self, written: Sequence[str], deadline: float) -> None:
+        """Have topics refuse misplaced keys if the program has routed one to a `written` partition.
+
+        It follows the append, which later ones would otherwise overtake. So it raises nothing.
+        """
+        for topic in dict.fromkeys(topic_of(name) for name in written if name in self.looked_up):
+            self.looked_up = {name for name in self.looked_up if topic_of(name) != topic}
+            with suppress(CuteError):  # the next look-up leads to another attempt
+                route = await self.look_up(topic, deadline)
+                self.add(topic).begun_id = route.id
 
     async def look_up(self, topic: str, deadline: float, *, for_appends: bool = True) -> Route:
         """Request the leader's route. This fixes the topic's partitioner if the token may write.

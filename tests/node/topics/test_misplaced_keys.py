@@ -10,7 +10,14 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client import AsyncClient, InvalidRequest, MisplacedKey, Record, UnknownKey
+from cute_logger.client import (
+    AsyncClient,
+    InvalidRequest,
+    MisplacedKey,
+    Record,
+    TxAppend,
+    UnknownKey,
+)
 from cute_logger.common.partitioners import partition_of
 from cute_logger.replication.api import key_placement
 from cute_logger.replication.engine import placed_keys
@@ -327,6 +334,24 @@ async def test_look_up_of_a_partition_routes_no_key(entry, leader) -> None:
         await log.trim("orders@2", 1)
         await log.produce("orders", "v", key=KEYS[1])
     await misplaced(entry, "orders@2", keyed(KEYS[1]))
+
+
+@pytest.mark.parametrize("way", ["produce", "producer", "transaction"])
+async def test_append_to_a_partition_that_was_looked_up_routes_keys(entry, leader, way) -> None:
+    await create_topic(entry, **COMPACTED)
+    async with AsyncClient([entry.config.http_url]) as log:
+        for key in KEYS:
+            name = await log.partition("orders", key)
+            assert key == KEYS[0] or not log._routes.looked_up  # later appends cost no request
+            if way == "produce":
+                await log.produce(name, "v", key=key)
+            elif way == "producer":
+                async with log.producer(name) as producer:
+                    await producer.send("v", key=key)
+            else:
+                await log.transact([TxAppend(name, [Record(b"v", key.encode())])])
+    await misplaced(entry, "orders@2", keyed(KEYS[1]))
+    assert ends(leader) == [1, 1, 1]
 
 
 @pytest.mark.parametrize("options", [[], ["--by-key", "--partitioner=murmur2"]])
