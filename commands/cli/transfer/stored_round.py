@@ -68,12 +68,16 @@ class StoredRound:
 
     @property
     def may_lack_others(self) -> bool:
-        """Whether `others` lie among the round's lines, and could be those of unstored batches."""
+        """Whether `others` could be the lines of the round's unstored batches.
+
+        An input that shares only its first line with the round counts as another one.
+        """
         has_moved = any(
             line.partition != name for name, lines in self.lines.items() for line in lines
         )
         is_outside = all(line.partition not in self.batches for line in self.others)
-        return self._has_gaps and (has_moved or is_outside)
+        shares_more = self._has_gaps or sum(map(len, self.lines.values())) > 1
+        return bool(self.others) and shares_more and (has_moved or is_outside)
 
     def compare(self, line: Line) -> None:
         """Take the input's next line."""

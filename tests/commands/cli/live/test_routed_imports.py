@@ -193,7 +193,8 @@ async def test_input_that_ends_within_an_interrupted_round_is_refused(topic, par
     with failing_appends([1, 2]):
         await topic.run(lines(rows), code=1)
     await topic.log.alter_stream("t", partitions=partitions)
-    assert "Use its own input" in (await topic.run(lines(rows[:30]), code=1)).stderr
+    for end in 30, 6:  # the shorter one ends with lines that were not stored
+        assert "Use its own input" in (await topic.run(lines(rows[:end]), code=1)).stderr
     await topic.run(lines(rows))
     assert by_key(await topic.rows()) == by_key(rows)
 
