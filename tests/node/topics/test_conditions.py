@@ -378,3 +378,15 @@ def test_unchanged_takes_a_read_record_or_a_key_with_an_offset() -> None:
     ]:
         with pytest.raises(error):
             Unchanged(*arguments)
+
+
+async def test_level_without_the_setting_none_widens_only_with_a_partitioner(start_node) -> None:
+    node = await start_node(feature_level_max=10)
+    async with AsyncClient([node.config.http_url]) as log:
+        await log.create_stream("orders", partitions=3)
+        assert await holds(log, "orders@0", Unchanged(MOVING, -1))
+        assert await holds(log, "orders@1", Unchanged(MOVING, -1))
+        await log.alter_stream("orders", {"partitioner": "murmur2"})
+        assert not await holds(log, "orders@2", Unchanged(MOVING, -1))
+        with pytest.raises(InvalidRequest, match="feature level 11"):
+            await holds(log, "orders", Unchanged(await log.get("orders", MOVING)))
