@@ -81,6 +81,15 @@ async def test_tail_ends(log, streams: str, has_unread: bool, on_gap: str):
     assert (raised.value.code, raised.value.replaced_by) == ("stream_replaced", successor.id)
 
 
+async def test_tail_ends_that_has_had_no_record_since_its_cursor(node, log):
+    tail = log.tail_log("t", (await log.read_log_page("t")).cursor)
+    waiting = asyncio.ensure_future(anext(tail))
+    await node.until(lambda: node.replica.reads.order.waiters)
+    await recreate(log, "new")
+    with pytest.raises(UnknownStream):
+        await waiting
+
+
 @pytest.mark.parametrize("order", ["asc", "desc"])
 async def test_read_ends_and_its_cursor_stays_valid(log, order: str):
     await log.produce("t@1", "older")
