@@ -32,8 +32,6 @@ def start_commits(
 
     `in_flight` yields the numbered commands of the earlier entries that are not applied yet.
     """
-    if not machine.group_metadata.by_group:
-        return []
     opened = dict(_opened_partitions(machine, commands))
     if not opened:
         return []

@@ -8,7 +8,7 @@ command waits for any in flight that begins the refusals or adds partitions.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -23,6 +23,7 @@ from ...storage.batches.codec import decompress
 from ...storage.batches.record import decode_rows
 from ...storage.errors import StorageError
 from ...storage.filesystem import Buffer
+from ...storage.wal.wal import Wal
 from ..errors import InvalidRequest, MisplacedKey, Refused, Throttled
 from ..model.partitions import partition_count
 from ..runtime.runtime import Jobs, WorkerThread
@@ -63,18 +64,16 @@ class _Misplaced(NamedTuple):
 class KeyRule:
     """The state and the threads that the guards of one engine share."""
 
-    def __init__(
-        self, machine: StateMachine, term: Callable[[], int], matcher: Matcher, jobs: Jobs
-    ) -> None:
+    def __init__(self, machine: StateMachine, wal: Wal, matcher: Matcher, jobs: Jobs) -> None:
         self.machine = machine
-        self._term = term
+        self._wal = wal
         self._matcher = matcher
         self._jobs = jobs
 
     def concerns(self, commands: Sequence[Command]) -> bool:
         """Return whether the commands may need a guard, if no routing changes before them."""
         machine = self.machine
-        if machine.applied_term != self._term():
+        if machine.applied_term != self._wal.term:
             return True  # an earlier leader's entry may begin the refusals
         streams = machine.streams
         for command in commands:
