@@ -239,6 +239,25 @@ async def test_group_leaves_a_partition_unread(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteGroupUnreadPartitions"}, before, after)
 
 
+async def test_key_of_a_compacted_topic_is_in_two_partitions(ward: Ward) -> None:
+    async with ward.client() as client:
+        await client.create_stream("users", partitions=2)
+        own = (await client.produce("users", "old", key="c7")).stream
+        await client.produce("users@0" if own == "users@1" else "users@1", "new", key="c7")
+        config = {"cleanup.policy": "compact", "max.compaction.lag.ms": 500}
+        await client.alter_stream("users", config)
+        await finds(ward, 1, "split_topic")
+        assert "new" in await Runbook("split-topic", ward, {"VALUE": "new"}).do()
+        record = await client.get("users", "c7")
+        assert (record.stream, record.value) == (own, b"new")
+
+        async def is_repaired() -> bool:
+            return not (await client.cluster()).split_topics
+
+        await until(is_repaired)
+        await client.delete_stream("users")
+
+
 async def test_jobs_become_dead_letters(ward: Ward) -> None:
     async with ward.client() as client:
         before = await scrape(ward)

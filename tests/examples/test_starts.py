@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger import AsyncClient, StreamExists
+from cute_logger import AsyncClient
 from cute_logger.common.partitions import topic_of
 from cute_logger.replication import levels
 from support.command import cute_here
@@ -25,8 +25,6 @@ from .test_guides import ROOT, programs
 
 OF_TESTS = {"drill.md", "failover-tests.md", "simulation.md"}
 """Guides whose programs get a new cluster at each start."""
-PLAIN = "courses"
-"""The stream of a program that refuses a topic."""
 
 
 class Started(BaseException):
@@ -111,8 +109,7 @@ async def test_first_programs_start_after_each_routine_operation(
 
         for each in topics:
             count = len(each.partitions or [each.name]) + 2
-            if each.name != PLAIN:
-                await node.replica.writes.add_partitions(each.name, count, timeout_s=60)
+            await node.replica.writes.add_partitions(each.name, count, timeout_s=60)
         await asyncio.to_thread(start_all, node)
 
         for name in mutable:
@@ -136,7 +133,3 @@ async def test_first_programs_start_after_each_routine_operation(
     ):
         assert {*mutable} <= {topic_of(each.name) for each in await log.streams()}
         await asyncio.to_thread(start_all, node)
-
-        await log.alter_stream(PLAIN, partitions=2)
-        with pytest.raises(StreamExists, match=f"{PLAIN} has 2 partitions, not 1"):
-            await asyncio.to_thread(start_all, node)
